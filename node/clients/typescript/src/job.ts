@@ -174,6 +174,8 @@ export class Attempt {
   readonly takenAt = now();
   /** Whether it has ended with a result that leaves in this turn. */
   hasShortResult = false;
+  /** Is called when the job is lost. */
+  onLost: (() => void) | undefined;
   readonly #worker: WorkerState;
   readonly #link: Link;
   readonly #number: number;
@@ -202,6 +204,7 @@ export class Attempt {
     this.job = new Job(wire, worker.queue, this);
     this.lease = new Lease(what, since, this.#validMs(since, 0), (reason) => {
       if (!this.hasEnded) worker.caller.warn(`${what} is lost: ${reason}`);
+      this.onLost?.();
     });
   }
 

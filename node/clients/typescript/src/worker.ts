@@ -3,7 +3,7 @@
 import { type Batch, type Call, segment } from "./call.js";
 import type { Caller } from "./caller.js";
 import { type Duration, toMs, toSeconds } from "./durations.js";
-import { describe, hasType } from "./errors.js";
+import { describe, hasType, RolecastError } from "./errors.js";
 import { Attempt, type Job, type WireJob, type WorkerState } from "./job.js";
 import { JobEnds } from "./job-ends.js";
 import { CONSUMER_OPTIONS, type ConsumerSettings, consumerQuery } from "./kept.js";
@@ -86,12 +86,21 @@ const KEPT_LEASE_MS = 15_000;
 const WATCH_AFTER_MS = 50;
 /** A job that waits no longer than this is begun, however short its time limit is. */
 const LATE_MS_MIN = 50;
-/** A schedule's job hangs if it exceeds its timeout by that timeout again, or by this time. */
+/**
+ * A job hangs if it goes on for this long after it was lost. For a schedule's job, the timeout
+ * counts instead if that is shorter.
+ */
 const HANGS_AFTER_MS = 10_000;
+/**
+ * So many results may await their confirmation without a slot, or `atOnce` if that is more.
+ * It is a guess: enough for the short jobs of a slow fsync.
+ */
+const UNCONFIRMED_MAX = 256;
+const KEPT_RESULT_BYTES_MAX = 1 << 20;
 
 /** Keeps up to `atOnce` jobs running, until it is drained. */
 export class Worker implements Drainable {
-  /** Whether a job's slot is free at its time limit, even if its handler is still running. */
+  /** Whether a job that hangs frees its slot, although its handler is still running. */
   leavesOverdueHandlers = true;
   readonly #state: WorkerState;
   readonly #options: WorkOptions;
@@ -260,7 +269,8 @@ export class Worker implements Drainable {
       const feed = this.#feed;
       if (feed === undefined) return;
       const atOnce = Math.min(this.#atOnce, SLOTS_MAX);
-      const occupied = this.#attempts.size - Math.min(this.#finishing, atOnce);
+      const unconfirmed = Math.min(this.#finishing, Math.max(atOnce, UNCONFIRMED_MAX));
+      const occupied = this.#attempts.size - unconfirmed;
       const slots = Math.max(0, atOnce - occupied - feed.slots);
       if (slots === 0 && feed.owedBytes < WINDOW_BYTES / 2) return;
       feed.grant({ bytes: feed.owedBytes, slots });
@@ -338,16 +348,20 @@ export class Worker implements Drainable {
       this.#fail(error);
     } finally {
       attempt.stop();
-      this.#attempts.delete(attempt);
-      this.#grantSoon();
-      this.#changed.notify();
+      this.#freeSlot(attempt);
     }
+  }
+
+  #freeSlot(attempt: Attempt): void {
+    this.#attempts.delete(attempt);
+    this.#grantSoon();
+    this.#changed.notify();
   }
 
   async #attempt(attempt: Attempt, handler: Handler): Promise<void> {
     let result: unknown;
     try {
-      result = await this.#withinTimeLimit(attempt, handler);
+      result = await this.#runHandler(attempt, handler);
       if (kindOf(result) === "Generator") {
         throw new TypeError("the handler is a generator, whose body has not run");
       }
@@ -370,7 +384,7 @@ export class Worker implements Drainable {
       return;
     }
     const finished = this.#finish(attempt, result);
-    if (!attempt.hasShortResult) return finished;
+    if (!attempt.hasShortResult || !this.#attempts.has(attempt)) return finished;
     this.#finishing++;
     this.#grantSoon();
     try {
@@ -380,8 +394,30 @@ export class Worker implements Drainable {
     }
   }
 
+  /** Runs the handler, and goes on without it if it outlasts its job, as at the submitter's timeout. */
+  async #runHandler(attempt: Attempt, handler: Handler): Promise<unknown> {
+    const { caller, queue } = this.#state;
+    let isRunning = true;
+    let cancel: (() => void) | undefined;
+    attempt.onLost = () => {
+      if (!isRunning || !this.leavesOverdueHandlers) return;
+      cancel = after(HANGS_AFTER_MS, async () => {
+        await attempt.awaitEnd();
+        if (!isRunning) return;
+        caller.warn(`a job of ${queue} hangs, so the worker goes on without it`);
+        this.#freeSlot(attempt);
+      });
+    };
+    try {
+      return await this.#withinTimeLimit(attempt, handler);
+    } finally {
+      isRunning = false;
+      cancel?.();
+    }
+  }
+
   /**
-   * Runs the handler. One that ignores its signal is left behind at the time limit,
+   * Calls the handler. One that ignores its signal is left behind at the time limit,
    * or soon after the timeout of its schedule.
    */
   #withinTimeLimit(attempt: Attempt, handler: Handler): unknown {
@@ -417,9 +453,23 @@ export class Worker implements Drainable {
       }
       const problem = `cannot be sent: ${describe(error)}`;
       this.#state.caller.warn(`the result of a job of ${job.queue} ${problem}`);
-      // A kept job would become a dead letter, which an operator is told to run again.
-      await (job.position === undefined ? job.reject(`its result ${problem}`) : job.done());
+      await this.#dropResult(job, `its result ${problem}`);
     }
+  }
+
+  /** Has the submitter get an error. A kept job counts as done, or an operator would retry it. */
+  async #dropResult(job: Job, reason: string): Promise<void> {
+    if (job.position !== undefined) {
+      // The keepers drop a result that exceeds their limit, and tell the submitter so.
+      const hasResult = (this.#options.keptAs ?? "default") === "default";
+      try {
+        await job.done(new Uint8Array(hasResult ? KEPT_RESULT_BYTES_MAX + 1 : 0));
+        return;
+      } catch (error) {
+        if (!(error instanceof RolecastError && error.status === 413)) throw error;
+      }
+    }
+    await job.reject(reason);
   }
 
   #fail(error: unknown): void {

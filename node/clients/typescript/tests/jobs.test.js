@@ -5,7 +5,7 @@ import { Mesh } from "../dist/index.js";
 import { mockNode, sendJson, sendProblem, simpleNode, until } from "./mock-node.js";
 
 /** Runs a handler for one kept job, and returns how that has ended. */
-async function endOf(t, handler) {
+async function endOf(t, handler, options) {
   let end;
   const serve = simpleNode({ job: { position: 1 } });
   const url = await mockNode(t, (request, response) => {
@@ -15,12 +15,12 @@ async function endOf(t, handler) {
     mesh.drain();
   });
   const mesh = new Mesh({ url, onWarning() {} });
-  await mesh.work("jobs", handler);
+  await mesh.work("jobs", handler, options);
   return end;
 }
 
-test("a kept job whose result cannot be encoded is done", async (t) => {
-  assert.equal(await endOf(t, () => ({ id: 17n })), "done: ");
+test("a kept message whose result cannot be encoded is done", async (t) => {
+  assert.equal(await endOf(t, () => ({ id: 17n }), { keptAs: "billing" }), "done: ");
 });
 
 for (const [how, isLost] of [
@@ -115,19 +115,35 @@ test("the result of a kept job waits for longer than alive", async (t) => {
 });
 
 test("a slot is granted with the end of its job, but unconfirmed ends do not pile up", async (t) => {
-  const serve = simpleNode({ jobs: 3 });
+  const serve = simpleNode({ jobs: 300 });
   const held = [];
   const url = await mockNode(t, (request, response) =>
     request.url.endsWith("/done") ? held.push(response) : serve(request, response),
   );
   const mesh = new Mesh(url);
   const working = mesh.work("jobs", () => {});
-  await until(() => held.length === 2);
+  await until(() => held.length === 257);
   await mesh.publish("chat");
   await mesh.publish("chat");
-  assert.equal(held.length, 2);
+  assert.equal(held.length, 257);
   mesh.drain();
   for (const response of held) response.send(204);
+  await working;
+});
+
+test("a handler that ignores the loss of its job frees its slot, and is not waited for", async (t) => {
+  const serve = simpleNode({ jobs: 2 });
+  const url = await mockNode(t, (request, response) =>
+    request.url.startsWith("/v1/jobs/1/alive")
+      ? sendProblem(response, 404, "gone")
+      : serve(request, response),
+  );
+  const mesh = new Mesh({ url, onWarning() {} });
+  t.after(() => mesh.drain());
+  let begun = 0;
+  const working = mesh.work("jobs", () => (++begun === 1 ? new Promise(() => {}) : "x"));
+  await until(() => begun === 2);
+  mesh.drain();
   await working;
 });
 
