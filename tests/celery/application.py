@@ -86,6 +86,11 @@ def count_twice(task: Any) -> int:
     return 1
 
 
+@shared_task
+def return_no_json() -> object:
+    return object()
+
+
 @shared_task(acks_late=True)
 def refuse() -> None:
     raise Reject("no", requeue=False)

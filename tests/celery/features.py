@@ -31,6 +31,8 @@ def results(it: Deployment) -> None:
     assert make_app(it.url).AsyncResult(result.id).state == "PENDING"
     with raises(ValueError, "no luck"):
         result_of(it.task("fail", "no luck").delay())
+    with raises(Exception, "not JSON serializable"):
+        result_of(it.task("return_no_json").delay())
     assert result_of(it.task("echo", "ü\n" * 50_000).delay()) == "ü\n" * 50_000
     assert result_of(it.task("echo", "packed", compression="zlib").delay()) == "packed"
 
