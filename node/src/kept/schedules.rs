@@ -87,8 +87,6 @@ pub struct ScheduleUpdate {
     pub schedule: ScheduleInfo,
     /// False if the schedule was already in this state. That includes a change that was repeated because its first reply was lost.
     pub is_changed: bool,
-    /// Set if it has replaced a schedule of this other queue. All queues share one set of names.
-    pub former_queue: Option<RoleName>,
 }
 
 impl SetSchedule {
@@ -384,16 +382,9 @@ impl Schedule {
     async fn update(&self, change: ScheduleChange) -> Result<ScheduleUpdate, KeptError> {
         let is_setting = matches!(change, ScheduleChange::Set(_));
         let reply = self.change(change).await?;
-        let (status, is_changed, former_queue) = match reply {
-            ScheduleReply::Changed(status) => (status, true, None),
-            ScheduleReply::Unchanged(status) => (status, false, None),
-            ScheduleReply::Moved(status, former) => {
-                tracing::warn!(
-                    schedule = self.name, %former, queue = %status.spec.queue,
-                    "a schedule has replaced that of another queue with the same name"
-                );
-                (status, true, Some(former))
-            }
+        let (status, is_changed) = match reply {
+            ScheduleReply::Changed(status) => (status, true),
+            ScheduleReply::Unchanged(status) => (status, false),
             _ => return Err(KeptError::unexpected()),
         };
         let schedule = ScheduleInfo::new(*status);
@@ -403,7 +394,6 @@ impl Schedule {
         Ok(ScheduleUpdate {
             schedule,
             is_changed,
-            former_queue,
         })
     }
 

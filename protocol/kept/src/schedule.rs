@@ -52,7 +52,7 @@ pub struct ScheduleRequest {
 /// What can be done to a schedule. Each may be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScheduleChange {
-    /// Creates or replaces the schedule. One that is paused stays so.
+    /// Creates the schedule, or replaces one of the same queue. One that is paused stays so.
     Set(Box<ScheduleSpec>),
     /// Pauses the schedule, or with `false` resumes it.
     Pause(bool),
@@ -67,8 +67,6 @@ pub enum ScheduleChange {
 pub enum ScheduleReply {
     /// The schedule was set, paused or resumed, and has this status.
     Changed(Box<ScheduleStatus>),
-    /// The schedule was moved to another queue. This has its status and its former queue.
-    Moved(Box<ScheduleStatus>, RoleName),
     /// The schedule was already as asked.
     Unchanged(Box<ScheduleStatus>),
     /// The further job has this ticket.

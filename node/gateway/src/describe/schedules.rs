@@ -56,9 +56,6 @@ pub(crate) struct Schedule {
     /// In the response to a change: false if the schedule was already as requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) changed: Option<bool>,
-    /// The previous queue, if this request has replaced a schedule that submitted to a different queue.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) former_queue: Option<String>,
 }
 
 /// The number of scheduled runs that were skipped, by cause.
@@ -130,7 +127,6 @@ impl From<&ScheduleInfo> for Schedule {
             trouble: info.trouble.map(ScheduleTrouble::as_str),
             warning: info.warning.clone(),
             changed: None,
-            former_queue: None,
         }
     }
 }
@@ -139,7 +135,6 @@ impl From<&ScheduleUpdate> for Schedule {
     fn from(update: &ScheduleUpdate) -> Self {
         Schedule {
             changed: Some(update.is_changed),
-            former_queue: update.former_queue.as_ref().map(ToString::to_string),
             ..Schedule::from(&update.schedule)
         }
     }

@@ -69,8 +69,6 @@ pub(super) struct Pending {
 /// The reply that a request gets when its entry is committed.
 enum PendingReply {
     Status(String),
-    /// The status of a schedule that has moved, with its former queue.
-    Move(String, RoleName),
     /// The position of the job that has this index in the entry's batch.
     Job(RoleName, usize),
     Removal,
@@ -223,9 +221,6 @@ impl Leader<'_> {
             let reply = match awaited {
                 PendingReply::Removal => Reply::Schedule(ScheduleReply::Removed),
                 PendingReply::Status(name) => self.schedule_reply(&name, ScheduleReply::Changed),
-                PendingReply::Move(name, former) => {
-                    self.schedule_reply(&name, |status| ScheduleReply::Moved(status, former))
-                }
                 PendingReply::Job(queue, index) => match outcomes.get(index) {
                     Some(Stored::At(at) | Stored::Evicting(at)) => {
                         Reply::Schedule(ScheduleReply::Submitted(self.ticket(&queue, at.start)))
@@ -298,6 +293,12 @@ impl Leader<'_> {
             _ if is_foreign => Err(Reply::Schedule(ScheduleReply::Foreign)),
             (ScheduleChange::Set(spec), Some(former)) if former.spec == *spec => {
                 Err(self.schedule_reply(name, ScheduleReply::Unchanged))
+            }
+            (ScheduleChange::Set(spec), Some(former)) if former.spec.queue != spec.queue => {
+                Err(Reply::Schedule(ScheduleReply::Invalid(format!(
+                    "the schedule {name} belongs to the queue {}: choose another name, or remove that schedule first",
+                    former.spec.queue
+                ))))
             }
             (ScheduleChange::Set(spec), former) => {
                 self.draft_definition(draft, name, former.as_deref(), *spec, from)?
@@ -372,16 +373,12 @@ impl Leader<'_> {
             caught_up.progress.change_to(&timetable);
         }
         draft.add(name, former, Some(caught_up));
-        let awaited = match former.filter(|former| former.spec.queue != spec.queue) {
-            Some(former) => PendingReply::Move(name.to_owned(), former.spec.queue.clone()),
-            None => PendingReply::Status(name.to_owned()),
-        };
         draft
             .steps
             .last_mut()
             .expect("a step was just added to the draft")
             .spec = Some((spec, origin));
-        Ok(Ok(awaited))
+        Ok(Ok(PendingReply::Status(name.to_owned())))
     }
 
     fn draft_extra_job(

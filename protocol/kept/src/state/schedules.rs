@@ -212,7 +212,7 @@ impl State {
         workers.is_some_and(|workers| workers.attempts.open.contains_key(&run.position))
     }
 
-    /// The job that keeps a schedule from submitting another. One that waits in a former queue, perhaps a mistyped one, does not.
+    /// The job that keeps a schedule from submitting another. One that waits in a former queue, which a store of format 3 or 4 can have, does not.
     pub(crate) fn blocking_job<'a>(&self, schedule: &'a Schedule) -> Option<&'a Run> {
         let last = schedule.last.as_ref().filter(|_| !schedule.spec.overlaps)?;
         let is_own = last.queue == schedule.spec.queue;

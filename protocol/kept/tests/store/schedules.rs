@@ -393,7 +393,7 @@ fn a_job_that_has_ended_during_an_outage_costs_no_time() {
 }
 
 #[test]
-fn a_job_that_holds_up_its_schedule_is_reported_and_one_in_a_former_queue_holds_up_nothing() {
+fn a_job_that_holds_up_its_schedule_is_reported_and_another_queue_cannot_take_the_name() {
     let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
     let right = ScheduleSpec {
         overlaps: false,
@@ -410,8 +410,11 @@ fn a_job_that_holds_up_its_schedule_is_reported_and_one_in_a_former_queue_holds_
         cluster.schedule().trouble,
         Some(ScheduleTrouble::Overrunning)
     );
-    let moved = cluster.change(set(&right));
-    assert!(matches!(moved, ScheduleReply::Moved(_, former) if former == role("jbos")));
+    let refused = cluster.change(set(&right));
+    assert!(matches!(refused, ScheduleReply::Invalid(why) if why.contains("queue jbos")));
+    assert_eq!(cluster.schedule().spec.queue, role("jbos"));
+    cluster.change(ScheduleChange::Remove);
+    cluster.change(set(&right));
     cluster.run_to(18 * MINUTE_MS + 1_000);
     assert_eq!(cluster.minutes(), [18]);
     assert_eq!(cluster.schedule().trouble, None);

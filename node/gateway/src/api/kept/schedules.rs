@@ -87,10 +87,9 @@ impl Api {
         let job = options.apply_to(job.headers(&headers));
         let schedule = with_options(job.schedule(&*call.names[0]), query)?;
         schedule.check()?;
-        let former = self.find_schedule(call.client, &call.names[0]).await?;
         let schedule = match call.client {
-            // The change fails if the schedule has moved to another queue since its rights were checked.
-            Client::Limited(_) => schedule.only_for(former.map_or(queue, |former| former.queue)),
+            // The refusal must not name a queue that the token may not use.
+            Client::Limited(_) => schedule.only_for(queue),
             _ => schedule,
         };
         Ok(object(&schedules::Schedule::from(&schedule.await?)))
