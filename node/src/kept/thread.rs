@@ -650,8 +650,9 @@ impl KeeperThread {
     /// Counts the keeper's memory in the node's budget, and tells the keeper how much it may have.
     fn review_memory(&mut self) {
         let allowance = self.memory.allowance() as u64;
+        let limit = self.memory.memory().allowance_beside(Share::Store, 0) as u64;
         let keeper = self.store.keeper.as_mut();
-        let bytes = keeper.map_or(0, |keeper| keeper.fit_memory(allowance));
+        let bytes = keeper.map_or(0, |keeper| keeper.fit_memory(allowance, limit));
         self.memory.set(bytes as usize);
     }
 

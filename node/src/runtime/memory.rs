@@ -173,10 +173,14 @@ impl Memory {
     /// The size up to which a share may grow for new work, beside the other shares as they are.
     #[must_use]
     pub fn allowance(&self, share: Share) -> usize {
+        self.allowance_beside(share, self.total().saturating_sub(self.used(share)))
+    }
+
+    /// The allowance of a share while the other shares have this many bytes.
+    pub(crate) fn allowance_beside(&self, share: Share, others: usize) -> usize {
         let Some(Limit { room, .. }) = self.0.limit else {
             return share.default_allowance();
         };
-        let others = self.total().saturating_sub(self.used(share));
         let guaranteed = match share {
             Share::Clients | Share::Calls | Share::Running => WORKERS_BYTES_MIN,
             _ => 0,

@@ -80,6 +80,7 @@ const NEEDED_AFTER: Duration = Duration::from_secs(2);
 const END_MARKED_TICKS: u8 = 40;
 
 const NO_ROOM: &str = "it has no room to catch up with the other keepers: free space on its disk, or raise `--store-max`";
+const NO_MEMORY: &str = "its node's other work leaves it no memory to catch up with the other keepers: let that work end, or raise `--memory-max`";
 
 /// What a keeper is started with.
 #[derive(Clone, Copy, Debug)]
@@ -776,7 +777,11 @@ impl Keeper {
     fn trouble(&self) -> Option<Trouble> {
         match &self.phase {
             Phase::Comparing(_) | Phase::Behind if self.transfers.lacks_room() => {
-                Some(Trouble::Stopped(NO_ROOM.to_owned()))
+                Some(Trouble::stopped(if self.store.is_crowded_out {
+                    NO_MEMORY
+                } else {
+                    NO_ROOM
+                }))
             }
             Phase::Comparing(comparing) => Some(comparing.trouble.clone()),
             Phase::Behind => Some(Trouble::CatchingUp),

@@ -147,6 +147,8 @@ pub(crate) struct Store {
     pub(crate) memory_room: u64,
     /// Whether the index has filled the keeper's memory, so that no further message is admitted.
     pub(crate) is_index_full: bool,
+    /// Whether the node's other work leaves the index no memory to grow. The keeper then behaves as with a full disk.
+    pub(crate) is_crowded_out: bool,
     /// Whether so little memory is left that the schedulers have to limit their indexes.
     pub(crate) is_memory_short: bool,
     pub(crate) budget: Budget,

@@ -1,6 +1,7 @@
 //! Keeps a keeper within the memory that its node allows.
 //!
 //! A keeper applies whatever was committed, so its index is bounded where sends are admitted: see `space.rs`.
+//! An index that fills the node's limit refuses sends at all keepers. One that lacks memory only because of the node's other work is treated like a full disk.
 //! The windows of the consumers shrink as the memory fills, but never so far that a store cannot drain.
 //! A consumer may begin on a backlog that is already stored. While memory is short, it looks only so far ahead among the grouped messages.
 
@@ -12,7 +13,9 @@ const ENTRY_BYTES: u64 = 128;
 
 impl Keeper {
     /// Estimates the memory that the keeper needs, and adapts to an allowance. Until the first call, there is no limit.
-    pub fn fit_memory(&mut self, allowance: u64) -> u64 {
+    ///
+    /// `limit` is the allowance that the keeper would have if its node had no other work.
+    pub fn fit_memory(&mut self, allowance: u64, limit: u64) -> u64 {
         // The size at the last tick is exact enough while the limit is far.
         let mut size = self.store.size();
         if size.memory_bytes + ENTRY_BYTES * size.grouped > allowance / 2 {
@@ -26,8 +29,10 @@ impl Keeper {
         self.store.memory_room = allowance.saturating_sub(used);
         // A follower counts what it would need as the leader. The last eighth is left to the windows, and to the sends that are on their way.
         let needed = size.memory_bytes + ENTRY_BYTES * (paused + size.grouped);
-        self.store.is_index_full = needed > allowance / 8 * 7;
-        self.store.is_memory_short = self.store.is_index_full || used - windows > allowance / 8 * 7;
+        self.store.is_index_full = needed > limit / 8 * 7;
+        self.store.is_memory_short = needed.max(used - windows) > allowance / 8 * 7;
+        // An allowance is seven eighths of what other work leaves free. That work cannot take the rest, so only the index's own growth gets here.
+        self.store.is_crowded_out = !self.store.is_index_full && needed > allowance / 7 * 8;
         // The groups are indexed only when a worker asks, and their memory must be free then.
         used.max(needed + windows)
     }

@@ -2,7 +2,7 @@
 //!
 //! Each keeper advertises, in every envelope, the size up to which its log can grow.
 //! If any keeper is at its configured limit, or its index has filled its memory, sends are refused, since all keepers hold the same messages.
-//! A full disk is a failure of one machine: while a majority has room, its keeper falls behind and does not campaign. If it leads, it steps down when it has to refuse a batch.
+//! A full disk is a failure of one machine, and so is memory that the node's other work has taken: while a majority has room, its keeper falls behind and does not campaign. If it leads, it steps down when it has to refuse a batch.
 
 use std::io;
 
@@ -14,8 +14,8 @@ use super::{Keeper, Phase};
 use crate::message::{BatchBuilder, PAYLOAD_BYTES_MAX};
 use crate::store::Store;
 
-/// Set in `log_bytes_max` if the disk is the bound.
-const BOUND_BY_DISK: u64 = 1 << 63;
+/// Set in `log_bytes_max` if the bound is the disk or the node's other work, and no configured limit.
+const BOUND_BY_MACHINE: u64 = 1 << 63;
 /// The `log_bytes_max` of a keeper that does not vote, and so limits no sender.
 const NOT_VOTING: u64 = u64::MAX;
 /// With this much room, a leader can accept any batch.
@@ -32,7 +32,7 @@ pub(super) struct Refusal {
 /// The space that a voting peer has advertised.
 struct Room {
     log_bytes_max: u64,
-    is_bound_by_disk: bool,
+    is_bound_by_machine: bool,
 }
 
 impl Keeper {
@@ -44,12 +44,15 @@ impl Keeper {
         if self.store.is_index_full {
             return self.store.log_bytes();
         }
+        if self.store.is_crowded_out {
+            return self.store.log_bytes() | BOUND_BY_MACHINE;
+        }
         let bytes = self
             .store
             .log_bytes()
             .saturating_add(self.store.room_bytes());
         if self.store.is_bound_by_disk() {
-            bytes | BOUND_BY_DISK
+            bytes | BOUND_BY_MACHINE
         } else {
             bytes
         }
@@ -58,15 +61,16 @@ impl Keeper {
     /// Whether a peer votes, and has room for any batch.
     pub(super) fn could_lead(&self, peer: &Peer) -> bool {
         let needed = self.store.log_bytes().saturating_add(LEADER_ROOM_BYTES);
-        peer.log_bytes_max != NOT_VOTING && peer.log_bytes_max & !BOUND_BY_DISK >= needed
+        peer.log_bytes_max != NOT_VOTING && peer.log_bytes_max & !BOUND_BY_MACHINE >= needed
     }
 
-    /// Whether the keeper's disk is nearly full, and a majority without it has clearly more room.
+    /// Whether the keeper's machine is nearly out of disk space or memory, and a majority without it has clearly more room.
     pub(super) fn should_step_down(&self) -> bool {
-        let own = self.store.room_bytes();
-        if !self.store.is_bound_by_disk() || own >= LEADER_ROOM_BYTES {
-            return false;
-        }
+        let own = match self.store.room_bytes() {
+            _ if self.store.is_crowded_out => 0,
+            room if room < LEADER_ROOM_BYTES && self.store.is_bound_by_disk() => room,
+            _ => return false,
+        };
         let needed = self
             .store
             .log_bytes()
@@ -104,7 +108,7 @@ impl Leader<'_> {
 
     /// Whether this keeper's memory and the other keepers let the log grow by this much.
     fn may_log_grow(&self, bytes: u64) -> bool {
-        if self.store.is_index_full {
+        if self.store.is_index_full || self.store.is_crowded_out {
             return false;
         }
         let until = self.store.log_bytes().saturating_add(bytes);
@@ -113,7 +117,7 @@ impl Leader<'_> {
         for room in rooms(self.peers, self.store) {
             if room.log_bytes_max >= until {
                 with_room += 1;
-            } else if room.is_bound_by_disk {
+            } else if room.is_bound_by_machine {
                 is_any_full = true;
             } else {
                 return false;
@@ -131,7 +135,7 @@ fn rooms<'a>(peers: &'a Peers, store: &Store) -> impl Iterator<Item = Room> + us
     advertised
         .filter(|advertised| *advertised != NOT_VOTING)
         .map(|advertised| Room {
-            log_bytes_max: advertised & !BOUND_BY_DISK,
-            is_bound_by_disk: advertised & BOUND_BY_DISK != 0,
+            log_bytes_max: advertised & !BOUND_BY_MACHINE,
+            is_bound_by_machine: advertised & BOUND_BY_MACHINE != 0,
         })
 }

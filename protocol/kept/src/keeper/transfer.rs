@@ -130,7 +130,10 @@ impl Keeper {
     fn fetch_state_for_room(&mut self, source: NodeId, group: Group) {
         if !self.transfers.lacks_room() {
             self.transfers.full_ticks = FULL_TICKS;
-            self.fetch_state(source, group);
+            // A second state would need as much memory again.
+            if !self.store.is_crowded_out {
+                self.fetch_state(source, group);
+            }
         }
     }
 

@@ -72,6 +72,8 @@ pub struct Node {
     pub disk: SimDisk,
     pub keeper: Option<Keeper>,
     pub wall_lead_ms: i64,
+    /// The keeper's allowance of memory and its limit, as [`Keeper::fit_memory`] takes them.
+    pub memory: Option<(u64, u64)>,
     /// No flush ends before this.
     pub stalled_until_ms: u64,
     inbox: VecDeque<Input>,
@@ -187,6 +189,7 @@ impl Cluster {
             disk: SimDisk::new(self.rng.random()),
             keeper: None,
             wall_lead_ms: 0,
+            memory: None,
             stalled_until_ms: 0,
             inbox: VecDeque::new(),
             flush_ms: None,
@@ -383,6 +386,9 @@ impl Cluster {
             return Ok(());
         }
         self.turns += 1;
+        if let Some((allowance, limit)) = own.memory {
+            keeper.fit_memory(allowance, limit);
+        }
         while keeper.takes_inputs()
             && let Some(input) = own.inbox.pop_front()
         {

@@ -256,7 +256,7 @@ impl Store {
         }
         drop(own);
         if may_wait {
-            self.make_room_beside_a_cycle(bytes)
+            Ok(!self.is_crowded_out && self.make_room_beside_a_cycle(bytes)?)
         } else {
             Ok(bytes == 0 || self.make_room(bytes)?)
         }

@@ -184,6 +184,7 @@ impl Store {
         Store {
             memory_room: u64::MAX,
             is_index_full: false,
+            is_crowded_out: false,
             is_memory_short: false,
             budget: Budget::new(TURN_WORK),
             journal: Journal::new(segments, 0),

@@ -76,7 +76,7 @@ fn a_backlog_that_fills_the_allowance_counts_before_it_is_indexed() {
     }
     cluster.run_for(1_000);
     let keeper = cluster.nodes[0].keeper.as_mut().unwrap();
-    let counted = keeper.fit_memory(ALLOWANCE);
+    let counted = keeper.fit_memory(ALLOWANCE, ALLOWANCE);
     assert!(counted > ALLOWANCE / 8 * 7, "{counted} bytes");
 }
 

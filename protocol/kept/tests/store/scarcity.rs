@@ -1,4 +1,4 @@
-//! Errors that go away again destroy nothing, and a minority's full disk stops nothing.
+//! Errors that go away again destroy nothing, and a minority's full disk or memory stops nothing.
 
 use rolecast_kept::simulated::{Image, Scarcity};
 use rolecast_kept::{Message, Query, Reply, Trouble};
@@ -100,6 +100,47 @@ fn one_full_disk_stops_no_send() {
         cluster.kill((full + 1) % 3);
         assert_eq!(cluster.finish_all("a"), 500);
     });
+}
+
+#[test]
+fn other_work_in_one_keepers_memory_stops_no_send() {
+    const LIMIT: u64 = 1 << 20;
+    sweep(6, |seed| {
+        let mut cluster = Cluster::founded(3, BYTES_MAX, seed);
+        let batch = vec![Message::new(&PLAIN, b"x"); 100];
+        cluster.store_all("a", &batch);
+        let crowded = (cluster.await_leader() + seed as usize) % 3;
+        cluster.nodes[crowded].memory = Some((1_000, LIMIT));
+        cluster.run_for(1_000);
+        for _ in 0..10 {
+            assert!(cluster.stores_soon("a", &batch), "{}", cluster.describe());
+        }
+        cluster.run_for(5_000);
+        let trouble = cluster.troubles().remove(crowded).unwrap();
+        assert!(trouble.to_string().contains("no memory"), "{trouble}");
+        cluster.nodes[crowded].memory = Some((LIMIT, LIMIT));
+        cluster.await_health();
+
+        // An index that fills a keeper's own limit stops all sends.
+        cluster.nodes[crowded].memory = Some((1_000, 1_000));
+        cluster.run_for(1_000);
+        assert!(!cluster.stores_soon("a", &batch));
+        cluster.nodes[crowded].memory = Some((LIMIT, LIMIT));
+        cluster.kill((crowded + 1) % 3);
+        assert_eq!(cluster.finish_all("a"), 1_100);
+    });
+}
+
+#[test]
+fn other_work_that_takes_all_it_may_leaves_the_only_keeper_room() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    cluster.store_all("a", &vec![Message::new(&PLAIN, b"x"); 2_000]);
+    cluster.run_for(1_000);
+    let keeper = cluster.nodes[0].keeper.as_mut().unwrap();
+    let used = keeper.fit_memory(1 << 30, 1 << 30);
+    let left_by_others = used + used / 50;
+    cluster.nodes[0].memory = Some((left_by_others / 8 * 7, 4 * used));
+    cluster.store("a", b"next");
 }
 
 #[test]
