@@ -96,13 +96,6 @@ impl KeepOptions {
         if time_to_live.as_millis() == 0 {
             return Err("the time to live is at least a millisecond".to_owned());
         }
-        if self.delay.unwrap_or_default().as_millis() >= time_to_live.as_millis() {
-            return Err(format!(
-                "the message would expire before it is due: {} has to be longer than {}",
-                name("keep"),
-                name("delay")
-            ));
-        }
         if self.replaces && self.key.is_none() {
             return Err(format!(
                 "{} removes the earlier messages with the same key, and this one has no key: add {}",

@@ -153,7 +153,7 @@ macro_rules! draft_setters {
             self
         }
 
-        /// Delivers it no earlier than this long after it is stored. That counts towards its time to live.
+        /// Delivers it no earlier than this long after it is stored. Its time to live begins then.
         pub fn delay(mut self, delay: Duration) -> Self {
             self.draft.options.delay = Some(delay);
             self

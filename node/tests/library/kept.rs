@@ -377,10 +377,6 @@ async fn what_cannot_be_kept_is_refused_with_its_cause() {
         for (error, cause) in [
             (pattern.multicast("x").await.err(), "one role"),
             (
-                orders.multicast("x").delay(DAY).await.err(),
-                "expire before",
-            ),
-            (
                 orders.multicast("x").id("").await.err(),
                 "id cannot be empty",
             ),

@@ -9,6 +9,7 @@ use rolecast_queue::{AttemptId, BackOff};
 pub use rolecast_queue::{ConsumerId, DEFAULT_CONSUMER};
 use serde::{Deserialize, Serialize};
 
+use crate::format::Format;
 use crate::state::attempts::{Holder, Key};
 use crate::state::members::Members;
 use crate::state::schedules::Step;
@@ -203,7 +204,7 @@ pub(crate) enum Command {
     PurgeFinished(RoleName, Vec<Range<u64>>),
     /// Changes schedules. The entry's body is a batch with their jobs.
     Recur(Vec<Step>),
-    /// Sets how many ids the store remembers. It begins format 4, so a leader proposes it first in a store of any earlier format.
+    /// Sets how many ids the store remembers. It begins format 4 in the logs of release 0.1.5.
     LimitIds(u64),
     /// Stores a batch in which the id of each job is free as soon as that job has ended.
     StoreFreeingIds {
@@ -212,6 +213,11 @@ pub(crate) enum Command {
         replaces: bool,
         /// Set if the jobs replace those with the same ids, as with `Reschedule`.
         running: Option<Vec<u64>>,
+    },
+    /// Begins a format from 5 on, and sets how many ids the store remembers. A leader proposes it first in a store of any earlier format.
+    RaiseFormat {
+        format: Format,
+        ids_max: u64,
     },
 }
 

@@ -18,8 +18,10 @@ pub enum Format {
     V2,
     /// The format of release 0.1.4.
     V3,
-    /// The format of release 0.1.5 and later.
+    /// The format of release 0.1.5.
     V4,
+    /// The format of release 0.2.0 and later.
+    V5,
 }
 
 /// A rule of the state machine that does not hold for the entries of some earlier format.
@@ -63,6 +65,8 @@ pub(crate) enum Rule {
     BoundedExpiry,
     /// The jobs of a schedule that allows no overlap are of one group.
     ScheduleGroups,
+    /// A time to live counts from when the message is due, and not from when it is stored.
+    LifeFromDueTime,
 }
 
 impl Rule {
@@ -86,13 +90,14 @@ impl Rule {
             | Self::JobIndex
             | Self::GroupRefusal => Format::V3,
             Self::Records | Self::BoundedExpiry | Self::ScheduleGroups => Format::V4,
+            Self::LifeFromDueTime => Format::V5,
         }
     }
 }
 
 impl Format {
     /// The format in which a leader serves.
-    pub const LATEST: Format = Format::V4;
+    pub const LATEST: Format = Format::V5;
 
     /// The format's number, as operators see it.
     #[must_use]
@@ -123,12 +128,13 @@ impl Format {
             Format::V2 => b"rolecast store 2\n",
             Format::V3 => b"rolecast store 3\n",
             Format::V4 => b"rolecast store 4\n",
+            Format::V5 => b"rolecast store 5\n",
         }
     }
 
     /// Splits an anchor into its format and the bytes after its first line; `None` if the format is unknown.
     pub(crate) fn split_anchor(bytes: &[u8]) -> Option<(Format, &[u8])> {
-        let mut known = [Format::V1, Format::V2, Format::V3, Format::V4].into_iter();
+        let mut known = [Format::V1, Format::V2, Format::V3, Format::V4, Format::V5].into_iter();
         known.find_map(|format| Some((format, bytes.strip_prefix(format.anchor_line())?)))
     }
 }
@@ -140,6 +146,7 @@ impl Command {
             Command::Upgrade => Format::V2,
             Command::Reconfigure(_) => Format::V3,
             Command::LimitIds(_) => Format::V4,
+            Command::RaiseFormat { format, .. } => *format,
             _ => Format::V1,
         }
     }

@@ -27,7 +27,7 @@ pub struct Properties<'a> {
     pub origin: NodeId,
     /// What the payload is.
     pub kind: Kind,
-    /// The time to live, from when the message is stored.
+    /// The time to live, from when the message is due; before format 5, from when it is stored.
     pub ttl_ms: u64,
     /// How long after it is stored the message is first delivered.
     pub delay_ms: u64,

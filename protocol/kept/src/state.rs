@@ -284,7 +284,7 @@ impl State {
                 return done.map_or_else(Effect::Limit, |()| Effect::Count(1));
             }
             Command::Upgrade | Command::Assign(..) => 0,
-            Command::LimitIds(ids_max) => {
+            Command::LimitIds(ids_max) | Command::RaiseFormat { ids_max, .. } => {
                 self.records.ids_max = ids_max;
                 0
             }

@@ -47,7 +47,7 @@ pub(crate) struct KeepArgs {
     /// The message's group. Each consumer gets the messages of a group one at a time and in order, and different groups side by side
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
-    /// Delay delivery by a duration such as 1h30m, or until a date such as 2026-03-01T08:00. The delay counts towards the time to live
+    /// Delay delivery by a duration such as 1h30m, or until a date such as 2026-03-01T08:00. The time to live begins after the delay
     #[arg(long, value_name = "TIME", value_parser = parse_delay)]
     delay: Option<Delay>,
 }

@@ -711,7 +711,6 @@ fn flags_that_cannot_work_are_refused_before_anything_starts() {
         ("send a x --keep 1h --anycast", "cannot be used with"),
         ("send a:* x --pattern --keep 1h", "one role"),
         ("send a x --keep 1h --in-site ams", "one role"),
-        ("send a x --keep 1m --delay 1h", "expire before"),
         ("send a --file long --keep 1h", "1 MiB"),
         (
             "send a x --keep 1h --key k --seed 127.0.0.1:1",

@@ -105,6 +105,10 @@ fn commands() -> Vec<Command> {
             replaces: false,
             running: Some(vec![4]),
         },
+        Command::RaiseFormat {
+            format: Format::V5,
+            ids_max: 6,
+        },
     ]
 }
 

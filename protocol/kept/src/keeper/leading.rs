@@ -573,7 +573,10 @@ impl Leader<'_> {
             Hold::Until(until_ms) => until_ms <= now_ms || self.does_hold_block_sends(),
         };
         let command = if self.state.is_upgrading {
-            Command::LimitIds(self.config.ids_max)
+            Command::RaiseFormat {
+                format: Format::LATEST,
+                ids_max: self.config.ids_max,
+            }
         } else if is_hold_over {
             Command::EndHold
         } else if self.store.state.look_for_expired(now_ms)

@@ -24,7 +24,7 @@ use super::slots::{MISSING, Slot};
 use super::tags::Tags;
 use super::{Era, Head, State};
 use crate::command::{Conditions, ConsumerId, ConsumerSettings, Tuning};
-use crate::format::Rule;
+use crate::format::{Format, Rule};
 
 /// The most items of a list in one piece.
 const ITEMS_MAX: usize = 512;
@@ -75,6 +75,8 @@ enum Part {
     /// Marks format 4. The variants below occur only with it.
     Records(Records),
     FreeingIds(RoleName, Vec<Range<u64>>),
+    /// Marks a format from 5 on.
+    Format(Format),
 }
 
 /// What format 3 adds to a role.
@@ -115,6 +117,7 @@ impl Piece {
             | Part::OwnedIds(..)
             | Part::Schedules(_)
             | Part::Records(_)
+            | Part::Format(_)
             | Part::Members(..) => None,
             Part::Role(role, ..)
             | Part::Slots(role, ..)
@@ -173,7 +176,8 @@ impl State {
         let members = Part::Members(self.members, false);
         let members = (self.format.has(Rule::Members)).then_some(members);
         let records = (self.format.has(Rule::Records)).then_some(Part::Records(self.records));
-        let head = [Some(Part::Head(self.head)), era, members, records]
+        let format = (self.format > Format::V4).then_some(Part::Format(self.format));
+        let head = [Some(Part::Head(self.head)), era, members, records, format]
             .into_iter()
             .flatten();
         let schedules = self.schedules.into_lists().map(Part::Schedules);
@@ -196,6 +200,7 @@ impl State {
                 self.format = self.format.with(Rule::Records);
                 self.records = records;
             }
+            Part::Format(format) => self.format.raise_to(format),
             Part::FreeingIds(name, ranges) => {
                 let freeing = &mut self.roles.entry(name).or_default().jobs.freeing_ids;
                 ranges.into_iter().for_each(|one| freeing.insert_all(one));

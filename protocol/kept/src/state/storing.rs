@@ -230,12 +230,18 @@ impl State {
         if let Some(position) = first.filter(|first| !gives_way(*first)) {
             return Stored::Duplicate(position);
         }
+        let due_ms = stored_ms.saturating_add(properties.delay_ms);
+        let lives_from_ms = if self.format.has(Rule::LifeFromDueTime) {
+            due_ms
+        } else {
+            stored_ms
+        };
         let slot = Slot {
             address: batch_address + item.offset as u64,
             bytes: item.bytes.len() as u32,
             stored_ms,
-            due_ms: stored_ms.saturating_add(properties.delay_ms),
-            expires_ms: stored_ms.saturating_add(properties.ttl_ms),
+            due_ms,
+            expires_ms: lives_from_ms.saturating_add(properties.ttl_ms),
             is_history: properties.kind == Kind::History,
         };
         let format = self.format;

@@ -319,7 +319,7 @@ fn a_store_of_version_1_is_upgraded_whatever_moment_the_power_fails() {
         assert_eq!(cluster.payloads("logged").len(), 4);
         let image = cluster.nodes[0].disk.lock().image();
         let mut blocks = image["store"].chunks(4_096);
-        assert!(blocks.all(|block| block.starts_with(b"rolecast store 4\n")));
+        assert!(blocks.all(|block| block.starts_with(b"rolecast store 5\n")));
     }
 }
 
@@ -327,7 +327,7 @@ fn a_store_of_version_1_is_upgraded_whatever_moment_the_power_fails() {
 fn a_store_of_a_later_version_is_refused_and_left_alone() {
     let mut image = stored(1);
     for block in image.get_mut("store").unwrap().chunks_mut(4_096) {
-        block["rolecast store ".len()] = b'5';
+        block["rolecast store ".len()] = b'6';
         let (contents, checksum) = block.split_at_mut(4_092);
         checksum.copy_from_slice(&crc32fast::hash(contents).to_le_bytes());
     }

@@ -166,8 +166,13 @@ fn a_group_goes_on_when_its_head_is_done_dead_cancelled_or_expired() {
     let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
     let delayed = |delay_ms, ttl_ms| {
         let first = job(0, Some("a"));
+        let minute = std::time::Duration::from_secs(60);
         Message::new(
             &Properties {
+                kind: Kind::Job(JobOptions {
+                    back_off: Some(rolecast_queue::BackOff::doubling(minute..minute)),
+                    ..JobOptions::default()
+                }),
                 delay_ms,
                 ttl_ms,
                 ..first.properties()
@@ -182,7 +187,7 @@ fn a_group_goes_on_when_its_head_is_done_dead_cancelled_or_expired() {
             next(),
             next(),
             delayed(60_000, 90_000),
-            delayed(90_000, 9_000),
+            delayed(12_000, 4_000),
             next(),
         ],
     );
@@ -199,7 +204,12 @@ fn a_group_goes_on_when_its_head_is_done_dead_cancelled_or_expired() {
     assert!(matches!(status, Reply::Job(status) if status.phase == JobPhase::Scheduled));
     cluster.ask(purge_query("jobs", 3..4));
     assert!(cluster.delivered_within(1_000).is_empty());
-    assert_eq!(positions(&cluster.delivered_within(9_000)), [5]);
+    // The fourth job's time to live begins when it is due, and ends during its back-off.
+    let delivered = cluster.delivered_within(12_000);
+    assert_eq!(positions(&delivered), [4]);
+    cluster.end(&delivered[0], Outcome::Failed("no".into()));
+    assert!(cluster.delivered_within(1_000).is_empty());
+    assert_eq!(positions(&cluster.delivered_within(4_000)), [5]);
 }
 
 #[test]

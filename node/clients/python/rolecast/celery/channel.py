@@ -310,10 +310,11 @@ class Channel(virtual.Channel):
             mailbox.put(envelope.decode(payload))
             return
         options, delay_s = self.connection.options, _delay_s(message)
-        keep_s = envelope.expiration_s(message) or options.keep + delay_s
+        keep_s = envelope.expiration_s(message) or options.keep
         reference = None
         if len(payload) > chunks.CHUNK_BYTES:
-            reference = chunks.store(self._mesh, self._chunk_role(queue), payload, keep_s)
+            role = self._chunk_role(queue)
+            reference = chunks.store(self._mesh, role, payload, delay_s + keep_s)
             payload = replace(reference, task_id=envelope.task_id_of(message)).encode()
         try:
             self._mesh.submit(

@@ -304,7 +304,7 @@ impl History {
             .chain(self.replacements(job));
         spans
             .map(|span| span.end)
-            .chain([job.span.end + job.options.time_to_live])
+            .chain([job.span.end + job.options.delay + job.options.time_to_live])
             .min()
     }
 }

@@ -444,7 +444,9 @@ impl Ledger {
 impl Excuses for Ledger {
     fn may_have_expired(&self, serial: usize, now: Duration) -> bool {
         let sent = &self.sent[serial];
-        now + millis(self.clock_error_ms) >= millis(sent.sent_ms + sent.message.properties().ttl_ms)
+        let properties = sent.message.properties();
+        let expires_ms = sent.sent_ms + properties.delay_ms + properties.ttl_ms;
+        now + millis(self.clock_error_ms) >= millis(expires_ms)
     }
 
     fn may_be_removed(&self, serial: usize) -> bool {

@@ -676,7 +676,7 @@ impl Job {
             attempts_max: options.attempts.unwrap_or(ATTEMPTS),
             committed_ms,
             due_ms,
-            expires_ms: store_ms + properties.ttl_ms,
+            expires_ms: due_ms + properties.ttl_ms,
             deadline_ms: timeout_ms.map_or(u64::MAX, |ms| due_ms + ms),
             is_purged: false,
             is_restored: false,
