@@ -57,6 +57,7 @@ impl Detached {
             lifecycle: Lifecycle::resume(
                 policy,
                 failures,
+                failures * u32::from(content.is_suspect),
                 retries.failed_workers,
                 content.is_suspect,
             ),

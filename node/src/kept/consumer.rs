@@ -85,7 +85,7 @@ macro_rules! consumer_setters {
             conditions.fold(self, |this, (name, value)| this.matching(name, value))
         }
 
-        /// Sets how often a message may fail before it is a [dead letter](crate::Kept::dead). The default is 3.
+        /// Sets how often a message may fail before it is a [dead letter](crate::Kept::dead). The default is 30, of which 3 may end with the death of the worker.
         pub fn attempts(mut self, attempts: u32) -> Self {
             self.subscribe().settings.attempts = Some(attempts.max(1));
             self

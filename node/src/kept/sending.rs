@@ -232,7 +232,7 @@ impl Submit {
     /// Keeps the job on the [keepers'](crate::NodeBuilder::store) disks, so that it outlives this process; its result stays until its time to live ends.
     ///
     /// The queue's ordinary workers take it. After its last attempt it becomes a [dead letter](crate::Kept::dead).
-    /// By default it has three attempts, with pauses that double from one second.
+    /// By default it is retried for about three hours, with pauses that double from one second, or until its worker has died three times.
     /// With a [`timeout`](Submit::timeout), it also becomes one if it is not done that long after it is due.
     ///
     /// ```

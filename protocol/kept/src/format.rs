@@ -67,6 +67,8 @@ pub(crate) enum Rule {
     ScheduleGroups,
     /// A time to live counts from when the message is due, and not from when it is stored.
     LifeFromDueTime,
+    /// Each consumer counts the attempts of a message that have ended with the death of their worker.
+    CrashCounts,
 }
 
 impl Rule {
@@ -90,7 +92,7 @@ impl Rule {
             | Self::JobIndex
             | Self::GroupRefusal => Format::V3,
             Self::Records | Self::BoundedExpiry | Self::ScheduleGroups => Format::V4,
-            Self::LifeFromDueTime => Format::V5,
+            Self::LifeFromDueTime | Self::CrashCounts => Format::V5,
         }
     }
 }

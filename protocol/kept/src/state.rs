@@ -307,6 +307,7 @@ impl State {
     /// Applies a command that opens, grants or ends attempts. `body` is the length of the entry's body.
     fn change_attempts(&mut self, command: Command, body: usize, address: u64) -> Option<()> {
         let now_ms = self.head.stamp.now_ms;
+        let format = self.format;
         match command {
             Command::Open(id, key, positions) => self
                 .roles
@@ -319,13 +320,13 @@ impl State {
             }
             Command::Close(id, all) => {
                 self.settle(&id, all, body, address, |role, attempt, next, result| {
-                    role.close(&id.name, attempt, next, result, now_ms);
+                    role.close(&id.name, attempt, next, result, now_ms, format);
                 });
             }
             Command::Settle(id, all) => {
                 let all = all.into_iter().map(|one| (one.position, one.next));
                 self.settle(&id, all, body, address, |role, position, next, result| {
-                    role.settle(&id.name, position, next, result, now_ms);
+                    role.settle(&id.name, position, next, result, now_ms, format);
                 });
             }
             _ => unreachable!("only the commands about attempts come here"),
@@ -476,7 +477,7 @@ impl State {
                 (consumer.reserved).retain(|reserved| reserved.until_ms > now_ms);
             }
             role.ends.forget_old(now_ms, role.next_position);
-            left -= role.time_out(now_ms, left);
+            left -= role.time_out(now_ms, left, self.format);
             let cost = if limits.counts_consumers {
                 role.removal_cost()
             } else {

@@ -29,8 +29,10 @@ use serde::{Deserialize, Serialize};
 use crate::retry::{BackOff, FailedWorkers, Restriction};
 use crate::worker_id::WorkerId;
 
-/// The default for the maximum number of attempts.
+/// The default for the maximum number of attempts in memory, and for those of a kept job that end with the death of its worker.
 pub const DEFAULT_ATTEMPTS: u32 = 3;
+/// The default for the maximum number of attempts of a kept job. With the default back-off, they last about three hours.
+const KEPT_ATTEMPTS: u32 = 30;
 /// How long a new leader waits to hear of a kept attempt whose worker is not in the log.
 ///
 /// A guess: several times as long as an election and the detection of a crash take.
@@ -115,6 +117,8 @@ pub enum Decision {
 pub struct RetryPolicy {
     /// The maximum number of attempts that count.
     pub attempts: u32,
+    /// The maximum number of them that end with the death of the worker.
+    pub crashes: u32,
     /// The pauses after failures.
     pub back_off: BackOff,
     /// Whether the job must run at least once. Otherwise a job with one attempt runs at most once.
@@ -139,6 +143,8 @@ pub struct Lifecycle {
     phase: JobPhase,
     /// How many attempts have failed.
     failures: u32,
+    /// How many of those have ended with the death of the worker.
+    crashes: u32,
     /// The worker of the attempt that is running, or of the last one.
     worker: Option<WorkerId>,
     restriction: Restriction,
@@ -152,18 +158,21 @@ impl RetryPolicy {
     /// The policy of a job in memory.
     #[must_use]
     pub fn in_memory(attempts: Option<u32>, back_off: Option<BackOff>) -> Self {
+        let attempts = attempts.unwrap_or(DEFAULT_ATTEMPTS).max(1);
         RetryPolicy {
-            attempts: attempts.unwrap_or(DEFAULT_ATTEMPTS).max(1),
+            attempts,
+            crashes: attempts,
             back_off: back_off.unwrap_or(BackOff::DEFAULT),
             is_at_least_once: false,
         }
     }
 
-    /// The policy of a kept job.
+    /// The policy of a kept job. By default it outlasts an outage of what it depends on, but takes only a few workers down.
     #[must_use]
     pub fn kept(attempts: Option<u32>, back_off: Option<BackOff>) -> Self {
         let pauses = Duration::from_secs(1)..Duration::from_secs(600);
         RetryPolicy {
+            attempts: attempts.unwrap_or(KEPT_ATTEMPTS).max(1),
             is_at_least_once: true,
             ..Self::in_memory(attempts, back_off.or(Some(BackOff::doubling(pauses))))
         }
@@ -174,34 +183,36 @@ impl Lifecycle {
     /// A job that waits for its first attempt.
     #[must_use]
     pub fn new(policy: RetryPolicy) -> Self {
-        Lifecycle::resume(policy, 0, FailedWorkers::default(), false)
+        Lifecycle::resume(policy, 0, 0, FailedWorkers::default(), false)
     }
 
-    /// A job that waits after so many failed attempts.
+    /// A job that waits after so many failed attempts, of which `crashes` have ended with the death of the worker.
     #[must_use]
     pub fn resume(
         policy: RetryPolicy,
         failures: u32,
+        crashes: u32,
         failed_workers: FailedWorkers,
         is_suspect: bool,
     ) -> Self {
-        Lifecycle {
+        let mut lifecycle = Lifecycle {
             policy,
             phase: JobPhase::Waiting,
             failures,
+            crashes,
             worker: None,
             restriction: Restriction {
-                is_last: !failed_workers.is_empty()
-                    && failures.saturating_add(1) >= policy.attempts,
+                is_last: false,
                 failed_workers,
                 is_suspect,
-                is_isolated: is_suspect
-                    && (failures > 1 || failures.saturating_add(1) >= policy.attempts),
+                is_isolated: is_suspect && crashes > 1,
             },
             last_failure: None,
             explained_failure: None,
             may_have_run: failures > 0,
-        }
+        };
+        lifecycle.restrict_last_attempt();
+        lifecycle
     }
 
     /// The job has a slot at a worker, so its next attempt begins.
@@ -228,6 +239,7 @@ impl Lifecycle {
             let has_died = !matches!(outcome, Outcome::Failed(_));
             restriction.is_isolated = has_died && restriction.is_suspect;
             restriction.is_suspect = has_died;
+            self.crashes = self.crashes.saturating_add(has_died.into());
             if let Some(worker) = self.worker {
                 restriction.failed_workers.add(worker, workers);
             }
@@ -325,19 +337,25 @@ impl Lifecycle {
 
     fn fail(&mut self, reason: Option<String>, pause: Duration) -> Decision {
         self.count_failure(reason);
-        if self.failures >= self.policy.attempts {
+        if self.failures >= self.policy.attempts || self.crashes >= self.policy.crashes {
             return self.give_up();
         }
-        let restriction = &mut self.restriction;
-        let is_last = self.failures.saturating_add(1) >= self.policy.attempts;
-        restriction.is_last = is_last && !restriction.failed_workers.is_empty();
-        restriction.is_isolated |= is_last && restriction.is_suspect;
+        self.restrict_last_attempt();
         self.phase = if pause.is_zero() {
             JobPhase::Waiting
         } else {
             JobPhase::Retrying
         };
         Decision::Retry(pause)
+    }
+
+    /// Takes more care with the next attempt if the job is given up when that fails as the one before did.
+    fn restrict_last_attempt(&mut self) {
+        let restriction = &mut self.restriction;
+        let is_last = self.failures.saturating_add(1) >= self.policy.attempts
+            || restriction.is_suspect && self.crashes.saturating_add(1) >= self.policy.crashes;
+        restriction.is_last = is_last && !restriction.failed_workers.is_empty();
+        restriction.is_isolated |= is_last && restriction.is_suspect;
     }
 
     fn count_failure(&mut self, reason: Option<String>) {
@@ -482,6 +500,42 @@ mod tests {
                 );
                 assert_eq!(lifecycle.may_have_run(), outcome != Outcome::Returned);
             }
+        }
+    }
+
+    /// The attempts of a job whose outcomes repeat, and the sum of the pauses between them.
+    fn run_out(policy: RetryPolicy, outcomes: &[Outcome]) -> (u32, Duration) {
+        let mut lifecycle = Lifecycle::new(policy);
+        let mut paused = Duration::ZERO;
+        for outcome in outcomes.iter().cycle() {
+            lifecycle.on_granted(WORKER);
+            match lifecycle.on_outcome(outcome.clone(), &[], u16::MAX / 2) {
+                Decision::Retry(pause) => paused += pause,
+                _ => break,
+            }
+        }
+        (lifecycle.status().attempt, paused)
+    }
+
+    #[test]
+    fn a_kept_job_fails_for_three_hours_or_crashes_three_times() {
+        let failed = || Outcome::Failed("no".to_owned());
+        let default = RetryPolicy::kept(None, None);
+        let (attempts, paused) = run_out(default, &[failed()]);
+        assert_eq!((attempts, paused.as_secs() / 60), (30, 177));
+        assert_eq!(run_out(default, &[Outcome::Lost]).0, 3);
+        assert_eq!(run_out(default, &[failed(), Outcome::Lost]).0, 6);
+        for outcome in [failed(), Outcome::Lost] {
+            assert_eq!(run_out(RetryPolicy::kept(Some(5), None), &[outcome]).0, 5);
+        }
+    }
+
+    #[test]
+    fn only_crashes_isolate_a_resumed_job() {
+        for (crashes, is_isolated) in [(1, false), (2, true)] {
+            let policy = RetryPolicy::kept(None, None);
+            let lifecycle = Lifecycle::resume(policy, 9, crashes, FailedWorkers::default(), true);
+            assert_eq!(lifecycle.restriction().is_isolated, is_isolated);
         }
     }
 

@@ -113,7 +113,7 @@ struct SetArgs {
     /// The priority of its jobs. Jobs with a higher priority run first
     #[arg(long, value_name = "0-255", default_value_t = 0)]
     priority: u8,
-    /// Maximum number of attempts of each job. With 1, it runs at most once [default: 3]
+    /// Maximum number of attempts of each job. With 1, it runs at most once [default: 30, or 3 if workers die]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
     /// The pause between attempts, which doubles from FIRST to LONGEST [default: 1s..10m]

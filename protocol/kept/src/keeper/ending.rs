@@ -107,6 +107,7 @@ impl Leader<'_> {
         let mut lifecycle = Lifecycle::resume(
             policy,
             failures,
+            consumer.crashes.get(&position).copied().unwrap_or(0),
             restriction.failed_workers,
             restriction.is_suspect,
         );

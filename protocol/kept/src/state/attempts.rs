@@ -16,6 +16,7 @@ use super::ranges::Ranges;
 use super::role::Role;
 use super::slots::Slot;
 use crate::command::{DEFAULT_CONSUMER, Next, Stamp};
+use crate::format::Format;
 use crate::lease::SECRET_MARK;
 
 /// How many attempts a backup is assumed to lack.
@@ -236,6 +237,7 @@ impl Role {
         next: Next,
         result: u64,
         now_ms: u64,
+        format: Format,
     ) {
         let position = id.position;
         let Some(consumer) = self.consumers.get_mut(name) else {
@@ -245,7 +247,7 @@ impl Role {
             if matches!(next, Next::Done { .. }) && consumer.takes_late_result(id) {
                 // A later attempt may be open, and its worker has to stop.
                 consumer.withdraw(position);
-                self.settle(name, position, next, result, now_ms);
+                self.settle(name, position, next, result, now_ms, format);
             }
             return;
         };
@@ -273,7 +275,7 @@ impl Role {
         // A rewound or cancelled attempt decides nothing,
         // but gives its number back if it never ran.
         if open.state == AttemptState::Deciding || !is_begun {
-            self.settle(name, position, next, result, now_ms);
+            self.settle(name, position, next, result, now_ms, format);
         }
         if is_begun && self.messages.get(position).is_some() {
             self.begun.insert(position);

@@ -37,6 +37,8 @@ pub(crate) struct Consumer {
     /// The last failure of each pending message that has failed.
     pub(crate) last_failures: SharedMap<u64, LastFailure>,
     last_failure_bytes: u64,
+    /// How many of a pending message's failures were the death of its worker, if any were.
+    pub(crate) crashes: SharedMap<u64, u32>,
     pub(crate) dead: SharedMap<u64, Dead>,
     /// How many messages have expired while they were pending.
     pub(super) expired: u64,
@@ -161,7 +163,7 @@ impl Consumer {
     pub(super) fn forget_message(&mut self, position: u64) {
         self.progress.remove(&position);
         self.attempts.forget(position);
-        self.remove_last_failure(position);
+        self.forget_failures(position);
         self.pending.remove(position);
         self.left_out.remove(position);
         self.remove_dead_letter(position);
@@ -240,7 +242,13 @@ impl Consumer {
         self.last_failures.insert(position, last_failure);
     }
 
-    pub(super) fn remove_last_failure(&mut self, position: u64) {
+    /// Forgets how a message has failed, because it is no longer pending.
+    pub(super) fn forget_failures(&mut self, position: u64) {
+        self.remove_last_failure(position);
+        self.crashes.remove(&position);
+    }
+
+    fn remove_last_failure(&mut self, position: u64) {
         if let Some(last_failure) = self.last_failures.remove(&position) {
             self.last_failure_bytes -= last_failure.reason.len() as u64;
         }
@@ -288,6 +296,7 @@ impl Consumer {
         self.left_out = Ranges::default();
         self.last_failures = SharedMap::default();
         self.last_failure_bytes = 0;
+        self.crashes = SharedMap::default();
         self.dead = SharedMap::default();
         self.reason_bytes = 0;
     }
@@ -295,6 +304,7 @@ impl Consumer {
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         let entries = self.progress.len()
             + self.last_failures.len()
+            + self.crashes.len()
             + self.dead.len()
             + self.left_out.range_count()
             + self.pending.range_count();

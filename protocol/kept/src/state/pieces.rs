@@ -88,7 +88,7 @@ enum RolePart {
     Begun(Vec<Range<u64>>),
 }
 
-/// What format 3 adds to a consumer.
+/// What the formats from 3 on add to a consumer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum ConsumerPart {
     Head(ConsumerHead),
@@ -97,6 +97,7 @@ enum ConsumerPart {
     Restored(Vec<Range<u64>>),
     LeftOut(Vec<Range<u64>>),
     Abandoned(Vec<AttemptId>),
+    Crashes(Vec<(u64, u32)>),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -357,6 +358,7 @@ impl ConsumerPart {
             .chain(lists_of(&attempts.restored).map(ConsumerPart::Restored))
             .chain(lists_of(&consumer.left_out).map(ConsumerPart::LeftOut))
             .chain(lists(attempts.abandoned.clone().into_values()).map(ConsumerPart::Abandoned))
+            .chain(lists(consumer.crashes.clone().into_entries()).map(ConsumerPart::Crashes))
     }
 
     fn add_to(self, consumer: &mut Consumer) {
@@ -378,6 +380,7 @@ impl ConsumerPart {
                     .abandoned
                     .extend(all.into_iter().map(|id| (id.position, id)));
             }
+            ConsumerPart::Crashes(all) => return consumer.crashes.extend(all),
             ConsumerPart::Repeated(ranges) => (&mut attempts.repeated, ranges),
             ConsumerPart::Restored(ranges) => (&mut attempts.restored, ranges),
             ConsumerPart::LeftOut(ranges) => (&mut consumer.left_out, ranges),

@@ -372,7 +372,15 @@ impl Role {
     }
 
     /// Ends an attempt. `result` is the address of its result, if it has one.
-    pub(super) fn settle(&mut self, name: &str, position: u64, next: Next, result: u64, now: u64) {
+    pub(super) fn settle(
+        &mut self,
+        name: &str,
+        position: u64,
+        next: Next,
+        result: u64,
+        now: u64,
+        format: Format,
+    ) {
         let consumer = self.consumers.get_mut(name);
         let Some(consumer) = consumer.filter(|consumer| consumer.pending.contains(position)) else {
             return;
@@ -391,7 +399,7 @@ impl Role {
                 }
                 consumer.attempts.forget(position);
                 consumer.pending.remove(position);
-                consumer.remove_last_failure(position);
+                consumer.forget_failures(position);
                 if let Some(job) = self.messages.get(position).filter(|_| result_bytes > 0) {
                     let address = result;
                     let bytes = result_bytes;
@@ -408,7 +416,7 @@ impl Role {
             Next::Dead { reason } => {
                 consumer.attempts.restored.remove(position);
                 consumer.pending.remove(position);
-                consumer.remove_last_failure(position);
+                consumer.forget_failures(position);
                 let reason = consumer.fitting_reason(&reason).into();
                 let attempts = progress.attempts;
                 return consumer.add_dead_letter(position, Dead { attempts, reason });
@@ -423,6 +431,10 @@ impl Role {
                     let has_room = consumer.has_room_for_last_failures();
                     let reason = if has_room { &reason } else { NO_REASON }.into();
                     consumer.set_last_failure(position, LastFailure { reason, is_suspect });
+                    if is_suspect && format.has(Rule::CrashCounts) {
+                        let crashes = consumer.crashes.get_or_default(position);
+                        *crashes = crashes.saturating_add(1);
+                    }
                 }
             }
             Next::Requeued => progress.due_ms = now,
@@ -628,7 +640,7 @@ impl Role {
     }
 
     /// Makes dead letters of up to `count_max` jobs whose timeout has passed; returns how many it has looked at.
-    pub(super) fn time_out(&mut self, now_ms: u64, count_max: usize) -> usize {
+    pub(super) fn time_out(&mut self, now_ms: u64, count_max: usize, format: Format) -> usize {
         let overdue =
             Vec::from_iter(std::iter::from_fn(|| self.jobs.take_overdue(now_ms)).take(count_max));
         for &position in &overdue {
@@ -638,7 +650,14 @@ impl Role {
             {
                 default.withdraw(position);
                 let reason = TIMED_OUT.to_owned();
-                self.settle(DEFAULT_CONSUMER, position, Next::Dead { reason }, 0, now_ms);
+                self.settle(
+                    DEFAULT_CONSUMER,
+                    position,
+                    Next::Dead { reason },
+                    0,
+                    now_ms,
+                    format,
+                );
             }
         }
         overdue.len()

@@ -94,6 +94,7 @@ impl State {
                 });
                 let address = address + (entry.len() - body.len()) as u64;
                 let now_ms = self.head.stamp.now_ms;
+                let format = self.format;
                 self.settle(
                     &id,
                     all,
@@ -104,7 +105,7 @@ impl State {
                         if known.is_some_and(|own| {
                             own.get(attempt).is_none() && own.is_after_last_rewind(attempt)
                         }) {
-                            role.settle(&id.name, attempt.position, next, result, now_ms);
+                            role.settle(&id.name, attempt.position, next, result, now_ms, format);
                         }
                     },
                 );

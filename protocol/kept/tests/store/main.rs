@@ -11,6 +11,7 @@
 //! | `limits.rs` | tables and roles that fill up, and values that are replaced |
 //! | `consumers.rs` | where a consumer starts, what it misses, and workers with different filters |
 //! | `scheduling.rs` | priorities, groups, and attempts that outlive their leader |
+//! | `retries.rs` | how often a message is tried by default |
 //! | `backlogs.rs` | the work of a turn beside a long backlog |
 //! | `tickets.rs` | what names a job: its ticket and its id |
 //! | `schedules.rs` | jobs that recur, through crashes, changes and jumps of the clocks |
@@ -39,6 +40,7 @@ mod members;
 mod plain;
 mod recovery;
 mod releases;
+mod retries;
 mod scarcity;
 mod schedules;
 mod scheduling;
