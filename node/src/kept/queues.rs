@@ -114,6 +114,18 @@ impl Queue {
         Ok(jobs)
     }
 
+    /// The newest kept job with this [id](crate::KeptSubmit::id), or the one with this ticket, in any phase.
+    ///
+    /// An id finds its job for as long as the keepers have the job or its result.
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// The queue's name is invalid, or the keepers do not answer.
+    pub async fn job(&self, id: impl Into<String>) -> Result<Option<JobInfo>, KeptError> {
+        let (mut found, _) = self.find_jobs(JobSelection::Named(id.into())).await?;
+        Ok(found.pop())
+    }
+
     /// Searches the kept jobs. If the search has stopped early, it also returns the position at which it goes on.
     ///
     /// Cancel safe.

@@ -27,6 +27,9 @@ const LISTED_MAX: usize = 1_000;
 pub(crate) struct JobsArgs {
     /// The queue, as `rolecast queues` names it
     queue: String,
+    /// Show only the kept job with this id or ticket, in any phase
+    #[arg(long)]
+    id: Option<String>,
     /// How long to wait for a node to answer
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
@@ -45,12 +48,25 @@ pub(crate) fn run(args: &JobsArgs, output: &Output) -> Result<(), Failure> {
             refusal = refusal(node, seeds.len()) => return Err(refusal),
         }
         let queue = node.queue(&args.queue);
-        let (jobs, queues) = tokio::join!(queue.jobs(), node.queues());
+        let jobs = async {
+            match &args.id {
+                Some(id) => queue.job(id).await.map(Vec::from_iter),
+                None => queue.jobs().await,
+            }
+        };
+        let (jobs, queues) = tokio::join!(jobs, node.queues());
         let info = queues.iter().find(|queue| queue.name == args.queue);
         if let Some(notice) = info.and_then(pause_notice) {
             output.warn(notice);
         }
         let jobs = jobs.map_err(|error| Failure::failed(error.to_string()))?;
+        if let Some(id) = args.id.as_ref().filter(|_| jobs.is_empty()) {
+            return Err(Failure::failed(format!(
+                "the keepers have no job of {} with the id {}",
+                human::text(&args.queue),
+                human::text(id)
+            )));
+        }
         let kept = jobs.iter().filter(|job| job.ticket.is_some());
         if kept.count() >= LISTED_MAX {
             output
@@ -113,6 +129,8 @@ const EXAMPLES: &str = "Examples:
   rolecast jobs resize
   # The same for the consumer billing of the role orders
   rolecast jobs rolecast:kept:billing:orders
+  # See what has become of the kept job with an id
+  rolecast jobs resize --id photo-17
   # Print the last error of each job that waits for a retry
   rolecast jobs resize --json | jq -r 'select(.phase == \"retrying\") | .last_error'
 

@@ -682,6 +682,10 @@ fn a_queue_shows_its_kept_jobs_and_a_scheduled_one_is_moved() {
         (job["phase"] == "retrying").then_some(job)
     });
     assert_eq!(job["name"], "call-17");
+    let found = store.events("jobs remind --id call-17", "job");
+    assert_eq!(found[0]["ticket"], job["ticket"]);
+    let missing = format!("{:?}", store.run("jobs remind --id call-18", ""));
+    assert!(missing.contains("no job of remind"), "{missing}");
     let shown = format!("{:?}", store.ok("jobs remind", ""));
     assert!(shown.contains("no line to Zoë"), "{shown}");
     let replaced = format!("result {} --json", first["ticket"].as_str().unwrap());

@@ -510,9 +510,12 @@ class Mesh(BaseMesh):
         """List the queues, each as from `rolecast queues --json`."""
         return self._list("queues")
 
-    def jobs(self, queue: str) -> list[dict[str, Any]]:
-        """List a queue's running, retrying and scheduled jobs, as from `rolecast jobs --json`."""
-        return self._blocking.run(operations.jobs_of(self._endpoint, queue))
+    def jobs(self, queue: str, *, id: str | None = None) -> list[dict[str, Any]]:
+        """List a queue's running, retrying and scheduled jobs, as from `rolecast jobs --json`.
+
+        With `id`, the list has only the kept job with that id or ticket, in any phase, or is empty.
+        """
+        return self._blocking.run(operations.jobs_of(self._endpoint, queue, id))
 
     def electors(self) -> list[dict[str, Any]]:
         """List who decides about unique roles, each as from `rolecast electors --json`."""

@@ -643,9 +643,12 @@ def list_of(endpoint: Endpoint, what: str) -> Steps[list[dict[str, Any]]]:
     return list((yield from look_at(endpoint, what))[what])
 
 
-def jobs_of(endpoint: Endpoint, queue: str) -> Steps[list[dict[str, Any]]]:
-    """Get the jobs of a queue that are running, retrying or scheduled."""
-    return list((yield from look_at(endpoint, f"queues/{segment(queue)}/jobs"))["jobs"])
+def jobs_of(endpoint: Endpoint, queue: str, id: str | None) -> Steps[list[dict[str, Any]]]:
+    """Get the jobs of a queue that are running, retrying or scheduled, or the one with an id."""
+    check_types(id=id)
+    call = Call("GET", f"/v1/queues/{segment(queue)}/jobs", {"id": id}, is_repeatable=True)
+    call.timeout = endpoint.timeout
+    return list(endpoint.parse((yield call))["jobs"])
 
 
 def resize_electors(endpoint: Endpoint, seats: int) -> Steps[dict[str, Any]]:

@@ -342,9 +342,19 @@ export class Mesh implements AsyncDisposable {
     return this.#list("queues", options);
   }
 
-  /** Lists a queue's running, retrying and scheduled jobs. */
-  async jobs(queue: string, options?: Abortable): Promise<ApiObject[]> {
-    return this.#list("jobs", options, `queues/${segment(queue)}/`);
+  /**
+   * Lists a queue's running, retrying and scheduled jobs.
+   *
+   * With `id`, the list has only the kept job with that id or ticket, in any phase, or is empty.
+   */
+  async jobs(
+    queue: string,
+    options?: Abortable & { id?: string | undefined },
+  ): Promise<ApiObject[]> {
+    const { id, signal } = options ?? {};
+    if (id !== undefined) checkType("id", id, "string");
+    const path = `/v1/queues/${segment(queue)}/jobs`;
+    return (await this.#caller.lookUp<{ jobs: ApiObject[] }>(path, signal, { id })).jobs;
   }
 
   /** Lists the nodes that vote on the owners of unique roles. */

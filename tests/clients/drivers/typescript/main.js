@@ -41,8 +41,8 @@ const steps = {
   visitorToken: async ({ subscribe, ...options }) => ({
     token: (await mesh.visitorToken(subscribe, options)).token,
   }),
-  view: ({ of, queue, signal }) =>
-    of === "jobs" ? mesh.jobs(queue, { signal }) : mesh[camelCase(of)]({ signal }),
+  view: ({ of, queue, id, signal }) =>
+    of === "jobs" ? mesh.jobs(queue, { id, signal }) : mesh[camelCase(of)]({ signal }),
 
   send: send("send"),
   publish: send("publish"),

@@ -362,9 +362,9 @@ class Mesh(BaseMesh):
         """List the queues."""
         return await self._list("queues")
 
-    async def jobs(self, queue: str) -> list[dict[str, Any]]:
-        """List a queue's running, retrying and scheduled jobs."""
-        return await self._caller.run(operations.jobs_of(self._endpoint, queue))
+    async def jobs(self, queue: str, *, id: str | None = None) -> list[dict[str, Any]]:
+        """List a queue's running, retrying and scheduled jobs, or the kept job with this `id`."""
+        return await self._caller.run(operations.jobs_of(self._endpoint, queue, id))
 
     async def electors(self) -> list[dict[str, Any]]:
         """List who decides about unique roles."""
