@@ -172,7 +172,7 @@ groups:
             {{- else }}Kept messages expired unprocessed. The log of the leading keeper names their roles.{{ end }}
 
       - alert: RolecastRoleAlmostFull
-        expr: max by (job, role) (rolecast_kept_bytes / rolecast_kept_limit_bytes) > 0.8
+        expr: max by (job, role) ((rolecast_kept_bytes - rolecast_kept_evictable_bytes) / rolecast_kept_limit_bytes) > 0.8
         for: 1m
         labels:
           severity: warning

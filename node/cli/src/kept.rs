@@ -252,7 +252,7 @@ const EXAMPLES: &str = "Examples:
 The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
 
 `rolecast send orders TEXT --keep 7d` stores a message, and `rolecast listen orders --kept` consumes it.
-`read` also finds consumed messages if they were sent with --history.
+`read` also finds finished messages, until the store needs their room.
 The column `expired` counts the messages whose time to live ended before the consumer finished them.
 If a role has the name of a subcommand, write `rolecast kept -- read`.
 The exit code is 1 if the keepers have no quorum.";

@@ -383,9 +383,12 @@ fn help(name: &str) -> &'static str {
         }
         "expiry_seconds" => "Time until a member's credential or certificate expires.",
         "keeper_missing" => "Messages of which the keeper has no intact copy yet.",
-        "kept_messages" => "Stored messages, with history and dead letters.",
+        "kept_messages" => "Stored messages, with the finished ones and the dead letters.",
         "kept_waiting" => "Kept messages that some consumer has not finished.",
         "kept_bytes" => "The size of the role's kept messages and results.",
+        "kept_evictable_bytes" => {
+            "The part of `rolecast_kept_bytes` that is evicted when new messages need the room."
+        }
         "kept_limit_bytes" => "The size at which the role refuses new kept messages.",
         "kept_oldest_seconds" => "The age of the oldest waiting message.",
         "kept_expired_total" => {

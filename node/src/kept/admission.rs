@@ -107,7 +107,7 @@ impl Admission {
         }
         if let (missed @ 1.., KeptStart::Position(start)) = (self.missed, self.start) {
             return Some(format!(
-                "the new consumer {name} of {role} starts at @{start}, but at least {missed} messages from there on are already removed; create each consumer before its messages are sent, or send with `history`"
+                "the new consumer {name} of {role} starts at @{start}, but at least {missed} messages from there on are already removed; send with a longer time to live, or with `history`"
             ));
         }
         let filter = self.inherited_filter.as_ref()?;

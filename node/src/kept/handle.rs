@@ -183,7 +183,7 @@ impl Kept {
 
     /// Delivers the stored messages from `from` on to a consumer again, including its dead letters; returns how many, or `None` if there is no such consumer.
     ///
-    /// A message that all consumers have finished is stored only if it was sent with [`history`](crate::KeptChannel::history), or is the newest of its key.
+    /// A message that all consumers have finished may have been evicted, unless it was sent with [`history`](crate::KeptChannel::history) or is the newest of its key.
     /// Dropped before it resolved, the consumer may or may not be rewound.
     ///
     /// # Errors

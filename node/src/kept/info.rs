@@ -16,9 +16,9 @@ use crate::node::layer::Core;
 pub struct KeptInfo {
     /// The role, or the queue.
     pub role: RoleName,
-    /// The messages that are stored: also history, dead letters and the newest of each key.
+    /// The messages that are stored: also the finished ones and the dead letters.
     pub messages: u64,
-    /// Those that some consumer has not finished; all of them, if there is no consumer.
+    /// Those that some consumer has not finished, or that wait for their first consumer.
     pub waiting: u64,
     /// The dead letters of all consumers.
     pub dead: u64,
@@ -26,6 +26,8 @@ pub struct KeptInfo {
     pub expired: u64,
     /// The size of the messages and results, with their headers.
     pub bytes: u64,
+    /// The part of `bytes` that is evicted when new messages need the room: results and finished messages.
+    pub evictable_bytes: u64,
     /// The role's [limit](Kept::limit) for `bytes`.
     pub bytes_max: Option<u64>,
     /// The age of the oldest waiting message.
@@ -150,6 +152,7 @@ impl KeptInfo {
                 .iter()
                 .fold(0, |sum, one| one.expired.saturating_add(sum)),
             bytes: status.bytes,
+            evictable_bytes: status.evictable_bytes,
             bytes_max: status.bytes_max,
             oldest: status.oldest_ms.map(Duration::from_millis),
             overdue: Duration::from_millis(status.overdue_ms),

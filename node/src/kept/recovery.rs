@@ -40,7 +40,7 @@ impl Node {
     /// Every seat needs a running keeper, if only with an empty directory. The best copy is kept, and the others start from it.
     /// It also gives up the messages of which no keeper has an intact copy.
     ///
-    /// It begins a new era even if the store works, so call it after every restore: positions jump ahead, running workers create their consumers again, and finished messages stay five more minutes for those.
+    /// It begins a new era even if the store works, so call it after every restore: positions jump ahead, and running workers create their consumers again.
     /// Dropped before it resolved, the store may or may not be recovered.
     ///
     /// # Errors

@@ -68,7 +68,7 @@ pub struct KeptChannel {
 }
 
 impl KeptChannel {
-    /// Keeps each message for its whole time to live, to be [read](crate::Kept::read) again after its consumers have finished with it.
+    /// Keeps each message for its whole time to live. Otherwise a message that its consumers have finished is evicted when the store needs its room.
     #[must_use]
     pub fn history(self) -> Self {
         KeptChannel {

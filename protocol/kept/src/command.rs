@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::Format;
 use crate::state::attempts::{Holder, Key};
+use crate::state::history::Amount;
 use crate::state::members::Members;
 use crate::state::schedules::Step;
 
@@ -218,6 +219,14 @@ pub(crate) enum Command {
     RaiseFormat {
         format: Format,
         ids_max: u64,
+    },
+    /// Records that the results at these positions have been fetched.
+    NoteFetched(Vec<(RoleName, Vec<Range<u64>>)>),
+    /// Removes the oldest history of all roles, until this much is free.
+    Evict {
+        amount: Amount,
+        /// Whether the results that nobody has fetched go too, after all other history.
+        takes_unfetched: bool,
     },
 }
 

@@ -69,6 +69,8 @@ pub(crate) enum Rule {
     LifeFromDueTime,
     /// Each consumer counts the attempts of a message that have ended with the death of their worker.
     CrashCounts,
+    /// A finished message stays until it expires or is evicted, and the state records which consumers have processed it.
+    History,
 }
 
 impl Rule {
@@ -92,7 +94,7 @@ impl Rule {
             | Self::JobIndex
             | Self::GroupRefusal => Format::V3,
             Self::Records | Self::BoundedExpiry | Self::ScheduleGroups => Format::V4,
-            Self::LifeFromDueTime | Self::CrashCounts => Format::V5,
+            Self::LifeFromDueTime | Self::CrashCounts | Self::History => Format::V5,
         }
     }
 }

@@ -17,6 +17,7 @@ mod clock;
 mod contact;
 mod early_start;
 mod ending;
+mod evicting;
 mod index;
 mod joining;
 mod leading;
@@ -265,7 +266,7 @@ impl Keeper {
             trouble: self.trouble(),
             bytes: self.store.file_bytes(),
             bytes_max: self.config.bytes_max,
-            room_bytes: self.store.room_bytes(),
+            room_bytes: self.store.room_bytes_without_history(),
             missing: self.store.size().missing,
             commit_index: self.store.marks().commit_index,
             affiliation: Some(Affiliation {

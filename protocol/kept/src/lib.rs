@@ -11,7 +11,8 @@
 //! - A **position** is a message's sequence number within its role.
 //! - A **consumer** is a durable subscription to a role, and an **attempt** is one delivery of a message to one of its workers.
 //! - A **piece** is one chunk of a snapshot, and a **checkpoint** is a snapshot on disk.
-//! - The **hold** is the time after a recovery in which finished messages are not removed.
+//! - **History** is the finished messages and the results, which are evicted when their room is needed.
+//! - The **hold** is the time after a recovery in which a consumer that it has lost can return without a gap.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -30,6 +31,7 @@
 //! | `keeper/clock.rs` | the store's time, and how it outlasts a leader |
 //! | `keeper/pace.rs` | how timeouts adapt to slow disks |
 //! | `keeper/space.rs` | when a lack of disk space refuses sends |
+//! | `keeper/evicting.rs` | when history makes room |
 //! | `keeper/admission.rs` | which workers may take a consumer's messages |
 //! | `keeper/index.rs` | which messages could start, and what the others wait for |
 //! | `keeper/scheduler.rs` | which of those a consumer gets next |

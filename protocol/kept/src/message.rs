@@ -42,7 +42,7 @@ pub struct Properties<'a> {
 /// What a payload is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
-    /// A message that goes when every consumer has finished with it.
+    /// A message that may be evicted when every consumer has finished with it.
     Plain,
     /// A message that stays for its whole time to live.
     History,

@@ -110,6 +110,22 @@ pub(crate) struct Report {
     pub(crate) is_leaving: bool,
     /// See [`Keeper::longest_turn`](crate::Keeper::longest_turn).
     pub(crate) longest_turn_ms: u16,
+    pub(crate) capacities: Capacities,
+}
+
+/// How much a keeper can hold; see `keeper/evicting.rs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Capacities {
+    /// Its limits.
+    pub(crate) configured: Capacity,
+    /// What its file system and its node's other work leave it.
+    pub(crate) present: Capacity,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Capacity {
+    pub(crate) disk_bytes: u64,
+    pub(crate) memory_bytes: u64,
 }
 
 /// The condition of a keeper's directory, which decides whether the keeper may vote.

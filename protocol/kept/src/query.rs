@@ -382,10 +382,12 @@ pub struct RoleStatus {
     pub role: RoleName,
     /// The messages that are stored.
     pub messages: u64,
-    /// Those that some consumer has not finished; all of them, if there is no consumer.
+    /// Those that some consumer has not finished, or that wait for their first consumer.
     pub waiting: u64,
     /// The size of the messages and results.
     pub bytes: u64,
+    /// The part of `bytes` that makes room for new messages.
+    pub evictable_bytes: u64,
     /// The age of the oldest waiting message.
     pub oldest_ms: Option<u64>,
     /// The position of the next message.
@@ -462,7 +464,7 @@ pub struct KeeperStatus {
     pub bytes: u64,
     /// Its limit for that.
     pub bytes_max: u64,
-    /// How many more bytes the keeper would accept.
+    /// How many more bytes the keeper would accept, if need be in place of its history.
     pub room_bytes: u64,
     /// The messages of which the keeper has no intact copy yet.
     pub missing: u64,

@@ -9,6 +9,7 @@
 //! | `consumer.rs` | one consumer's settings and progress |
 //! | `attempts.rs` | one consumer's open attempts |
 //! | `ends.rs` | why unfinished messages have gone |
+//! | `history.rs` | the finished messages and the results, and their eviction |
 //! | `storing.rs` | what a batch does |
 //! | `slots.rs`, `keys.rs`, `jobs.rs`, `tags.rs` | a role's indexes |
 //! | `shared_map.rs`, `ranges.rs` | maps and sets of positions that are cheap to clone |
@@ -23,6 +24,7 @@
 pub(crate) mod attempts;
 pub(crate) mod consumer;
 mod ends;
+pub(crate) mod history;
 mod ids;
 mod jobs;
 mod keys;
@@ -49,6 +51,7 @@ use serde::{Deserialize, Serialize};
 
 use self::consumer::{Consumer, RESERVED_MS};
 use self::ends::Cause;
+use self::history::Amount;
 use self::ids::Ids;
 pub use self::ids::{ID_WINDOW, IDS_MIN, ids_max};
 use self::members::Members;
@@ -140,6 +143,8 @@ pub(crate) enum Effect {
     /// The sender has moved on to a later batch.
     Outdated,
     Count(u64),
+    /// This many messages and results were evicted.
+    Evicted(u64),
     Expired {
         /// Who had not finished the messages that were removed.
         expiries: Vec<Expiry>,
@@ -163,6 +168,11 @@ pub(crate) struct Size {
     /// How many of them this keeper has no intact copy of, and their size.
     pub(crate) missing: u64,
     pub(crate) missing_bytes: u64,
+    /// The number of messages and results.
+    pub(crate) records: u64,
+    /// The history: what is evicted first, and the results that nobody has fetched.
+    pub(crate) first_to_evict: Amount,
+    pub(crate) unfetched: Amount,
 }
 
 impl State {
@@ -221,7 +231,7 @@ impl State {
     /// Executes a command whose body is at `address` in the log.
     fn execute(&mut self, command: Command, body: &[u8], address: u64) -> Effect {
         let format = self.format;
-        self.format.raise_to(command.format());
+        self.raise_format(command.format());
         Effect::Count(match command {
             Command::Store { .. }
             | Command::Replace { .. }
@@ -259,7 +269,7 @@ impl State {
                     .map_or(0, |consumer| consumer.retry_now(now_ms))
             }
             Command::PurgeFinished(role, ranges) => {
-                self.change(&role, |role| purge_finished(role, &ranges))
+                self.change(&role, |role| purge_finished(role, &ranges, format))
             }
             Command::Expire => return self.expire(),
             Command::Purge(role, ranges) => self.change(&role, |role| purge(role, &ranges, format)),
@@ -298,9 +308,17 @@ impl State {
             }
             Command::EndHold => {
                 self.era.hold = Hold::Over;
-                self.roles.values_mut().for_each(Role::end_hold);
+                (self.roles.values_mut()).for_each(|role| role.end_hold(format));
                 0
             }
+            Command::NoteFetched(all) => {
+                self.note_fetched(all);
+                0
+            }
+            Command::Evict {
+                amount,
+                takes_unfetched,
+            } => return Effect::Evicted(self.evict_history(amount, takes_unfetched)),
         })
     }
 
@@ -357,18 +375,17 @@ impl State {
             consumer.unreserve(settings.conditions.get_or_insert_default());
         }
         consumer.configure(settings);
+        let mut reconsidered = Ranges::default();
         if !is_same_filter(&former, consumer.conditions()) {
-            consumer.reconsider_left_out();
+            reconsidered = consumer.reconsider_left_out();
         }
         if reserves_filter {
             consumer.reserve(former, until_ms);
         }
+        let role = (self.roles.get_mut(&id.role)).expect("the consumer has a role");
+        role.history.on_pending(&role.messages, &reconsidered);
         // A restore may have forgotten the consumer, with all its attempts, however late its worker returns.
-        if is_new
-            && format.has(Rule::Leases)
-            && self.era.first_position > 0
-            && let Some(role) = self.roles.get_mut(&id.role)
-        {
+        if is_new && format.has(Rule::Leases) && self.era.first_position > 0 {
             role.doubt_attempts(&id.name, self.era.first_position, self.head.stamp);
         }
         Effect::Count(1)
@@ -417,7 +434,7 @@ impl State {
         }
     }
 
-    /// Finds or creates a role. At the limit, empty roles are forgotten to make room, and their positions are not reused.
+    /// Finds or creates a role. At the limit, empty roles are forgotten to make room, or else one that has only history, and their positions are not reused.
     fn role_or_new(&mut self, name: &RoleName) -> Result<&mut Role, Limit> {
         if self.roles.len() >= ROLES_MAX && !self.roles.contains_key(name) {
             let last = &mut self.head.last_forgotten;
@@ -432,6 +449,9 @@ impl State {
                 }
                 !is_forgotten
             });
+            if self.roles.len() >= ROLES_MAX && self.format.has(Rule::History) {
+                self.evict_role();
+            }
             if self.roles.len() >= ROLES_MAX {
                 return Err(Limit::Roles);
             }
@@ -510,8 +530,9 @@ impl State {
             let results: Vec<u64> = role.results.expired(now_ms).take(left).collect();
             left -= results.len();
             for position in results {
-                role.results.remove(position);
+                role.remove_result(position);
             }
+            left = left.saturating_sub(cost * role.trim(left.div_ceil(cost)));
         }
         Effect::Expired {
             expiries,
@@ -523,8 +544,11 @@ impl State {
     pub(crate) fn look_for_expired(&mut self, now_ms: u64) -> bool {
         let consumers = self.roles.values().flat_map(|role| role.consumers.values());
         let mut reserved = consumers.flat_map(|consumer| &consumer.reserved);
-        let is_due =
-            |role: &Role| role.ends.has_old(now_ms) || role.jobs.first_overdue(now_ms).is_some();
+        let is_due = |role: &Role| {
+            role.ends.has_old(now_ms)
+                || role.jobs.first_overdue(now_ms).is_some()
+                || role.has_excess_history()
+        };
         // Any entry forgets old ids, so one is needed only if the last has left some.
         if self.ids.has_old(self.head.stamp.now_ms)
             || reserved.any(|reserved| reserved.until_ms <= now_ms)
@@ -582,7 +606,10 @@ impl State {
         for role in self.roles.values() {
             let checkpoint_bytes = role.checkpoint_bytes();
             size.messages += role.messages.count();
+            size.records += role.messages.count() + role.results.count();
             size.bytes += role.bytes();
+            size.first_to_evict = size.first_to_evict + role.first_to_evict();
+            size.unfetched = size.unfetched + role.unfetched();
             size.checkpoint_bytes += checkpoint_bytes;
             size.memory_bytes += role.memory_bytes(checkpoint_bytes);
             // One consumer may have to index all grouped messages. The others can do with the first.
@@ -629,24 +656,24 @@ fn purge(role: &mut Role, ranges: &[Range<u64>], format: Format) -> u64 {
             count += u64::from(role.cancel(position, format));
         }
         for position in results {
-            role.results.remove(position);
+            role.remove_result(position);
         }
     }
     count
 }
 
 /// Removes the results and the finished messages in these ranges, except the newest one of each key; returns at how many positions.
-fn purge_finished(role: &mut Role, ranges: &[Range<u64>]) -> u64 {
+fn purge_finished(role: &mut Role, ranges: &[Range<u64>], format: Format) -> u64 {
     let mut removed = Ranges::default();
     for range in ranges {
         for position in positions_in(role, Table::Messages, range) {
             if !role.is_unfinished(position) && !role.keys.is_newest(position) {
-                role.evict(position, Cause::Purged, Format::LATEST);
+                role.evict(position, Cause::Purged, format);
                 removed.insert(position);
             }
         }
         for position in positions_in(role, Table::Results, range) {
-            role.results.remove(position);
+            role.remove_result(position);
             removed.insert(position);
         }
     }
@@ -660,7 +687,7 @@ fn positions_in(role: &Role, table: Table, range: &Range<u64>) -> Vec<u64> {
 
 fn give_up(role: &mut Role, positions: &[u64], format: Format) -> u64 {
     let remove = |&position: &u64| {
-        role.results.remove(position);
+        role.remove_result(position);
         u64::from(role.evict(position, Cause::Lost, format))
     };
     positions.iter().map(remove).sum()

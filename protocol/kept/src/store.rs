@@ -142,7 +142,10 @@ pub(crate) struct Store {
     journal: Journal,
     anchor: Anchor,
     anchor_file: &'static str,
-    bytes_max: u64,
+    pub(crate) bytes_max: u64,
+    /// The memory that the keeper may use at present, and if its node had no other work.
+    pub(crate) memory_allowance: u64,
+    pub(crate) memory_limit: u64,
     /// How much more memory the keeper may use.
     pub(crate) memory_room: u64,
     /// Whether the index has filled the keeper's memory, so that no further message is admitted.
@@ -272,8 +275,11 @@ impl Store {
             checksum: crc32fast::hash(&entry),
         });
         let effect = self.state.apply(&entry, address);
-        if let Effect::Stored { outcomes, .. } = &effect {
-            self.note_placement(&entry, address, outcomes);
+        match &effect {
+            Effect::Stored { outcomes, .. } => self.note_placement(&entry, address, outcomes),
+            // A sender may be waiting for the compaction.
+            Effect::Evicted(_) => self.cleaner.measure(&self.state),
+            _ => {}
         }
         Some(effect)
     }

@@ -149,7 +149,7 @@ pub(super) async fn read(node: &Node, args: &ReadArgs, output: &Output) -> Resul
         let Some(message) = stored.next().await.map_err(failure)? else {
             if printed == 0 {
                 output.note(format_args!(
-                    "{role} has no message from @{} on; finished messages stay only with `send --history`",
+                    "{role} has no message from @{} on",
                     args.from
                 ));
             }

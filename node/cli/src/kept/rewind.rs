@@ -44,7 +44,7 @@ pub(super) async fn run(node: &Node, args: &RewindArgs, output: &Output) -> Resu
         messages(count)
     ))?;
     if count == 0 {
-        output.note("finished messages stay stored only with `send --history`");
+        output.note("finished messages are evicted when the store needs their room, unless they were sent with --history");
     }
     Ok(())
 }
@@ -56,6 +56,6 @@ const EXAMPLES: &str = "Examples:
   rolecast kept rewind orders billing --since 2h
 
 Only messages that are still stored can be delivered again: `rolecast kept read` lists them.
-To keep finished messages stored, send them with --history.
+Finished messages are evicted when the store needs their room, unless they were sent with --history.
 The consumer's dead letters from that point on are retried too. Its workers can keep running.
 Without arguments, the command shows the role named rewind.";

@@ -57,7 +57,7 @@ pub(crate) struct KeepArgs {
 pub(crate) struct SendOptions {
     #[command(flatten)]
     pub(crate) common: KeepArgs,
-    /// Keep the message for its whole time to live, so that `rolecast kept read` finds it after it is consumed
+    /// Keep the message for its whole time to live, even if it is finished and the store needs its room
     #[arg(long, requires = "keep")]
     history: bool,
     /// Wait until every consumer has finished the message, optionally with a timeout. Fails if the message expires, is purged or becomes a dead letter

@@ -43,7 +43,7 @@ fn show_roles(roles: &[KeptInfo], only: Option<&RoleName>, output: &Output) -> R
         // A script that waits for a role to drain gets its zero.
         ([], Some(role)) if output.is_json() => output.object(&json!({
             "event": "kept", "role": role.as_str(), "messages": 0, "waiting": 0, "bytes": 0, "oldest_ms": null,
-            "dead": 0, "keys": 0, "next_position": null, "consumers": [], "bytes_max": null, "expired": 0,
+            "evictable_bytes": 0, "dead": 0, "keys": 0, "next_position": null, "consumers": [], "bytes_max": null, "expired": 0,
         })),
         _ if output.is_json() => roles.iter().try_for_each(|role| output.object(&describe::kept(role))),
         ([], Some(role)) => output.line(format_args!("{DIM}{role} has no kept messages and no consumers{DIM:#}")),
@@ -99,7 +99,9 @@ fn render_roles(roles: &[KeptInfo]) -> String {
 
 /// A role's limit, and whether it lacks a consumer.
 fn remarks_of(role: &KeptInfo) -> Cell {
-    let is_full = role.bytes_max.is_some_and(|max| role.bytes >= max);
+    let is_full = role
+        .bytes_max
+        .is_some_and(|max| role.bytes - role.evictable_bytes >= max);
     let remarks = [
         role.bytes_max.map(|max| format!("limit {}", size(max))),
         is_full.then(|| "full".to_owned()),

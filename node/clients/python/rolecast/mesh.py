@@ -149,7 +149,7 @@ class Mesh(BaseMesh):
         - `group`: each consumer gets the messages of a group one at a time, and in order.
         - `replace=True`: remove the earlier messages with the same `key`, as in a key-value store.
         - `delay`: how long after it is stored it is first delivered, or a `datetime` until which it waits.
-        - `history=True`: it stays for all of `keep`, to be read again.
+        - `history=True`: it stays for all of `keep`, even if the store needs its room.
 
         `NotSent` says that nobody got it, and `MayHaveArrived` that nobody knows.
         """

@@ -13,12 +13,14 @@ pub(crate) struct KeptRole {
     #[schemars(extend("const" = "kept"))]
     pub(crate) event: &'static str,
     pub(crate) role: String,
-    /// Stored messages, with history and dead letters.
+    /// Stored messages, with the finished ones and the dead letters.
     pub(crate) messages: u64,
-    /// Messages that some consumer has not finished. If the role has no consumer, all messages count.
+    /// Messages that some consumer has not finished, or that wait for their first consumer.
     pub(crate) waiting: u64,
     /// The size of the role's messages and results.
     pub(crate) bytes: u64,
+    /// The part of `bytes` that is evicted when new messages need the room.
+    pub(crate) evictable_bytes: u64,
     /// The age of the oldest waiting message.
     pub(crate) oldest_ms: Option<u64>,
     /// The number of dead letters of all consumers.
@@ -244,6 +246,7 @@ impl From<&KeptInfo> for KeptRole {
             messages: info.messages,
             waiting: info.waiting,
             bytes: info.bytes,
+            evictable_bytes: info.evictable_bytes,
             oldest_ms: info.oldest.map(ms),
             dead: info.dead,
             expired: info.expired,

@@ -202,10 +202,10 @@ pub(super) fn without_room(survey: &Survey) -> Vec<Finding> {
 
 fn full_disk(survey: &Survey, keeper: &Keeper, how: &str) -> Finding {
     let problem = format!("The store of keeper {} is {how}.", keeper.seat);
-    let largest = survey.kept.iter().max_by_key(|role| role.bytes);
+    let largest = (survey.kept.iter()).max_by_key(|role| role.bytes - role.evictable_bytes);
     let purge = largest.map(|role| {
         let name = operands(&[&role.role]);
-        format!(" `rolecast kept purge --finished {name}` deletes the results and finished messages of the largest role.")
+        format!(" `rolecast kept {name}` shows what the largest role waits for.")
     });
     let remedy = format!(
         "Let the consumers catch up, free disk space, or raise `store-max`. If a keeper is short of memory, raise `memory-max` instead.{}",

@@ -171,20 +171,22 @@ pub(super) fn full_roles(survey: &Survey) -> Vec<Finding> {
     let describe = |KeptRole {
                         role,
                         bytes,
+                        evictable_bytes,
                         bytes_max,
                         ..
                     }: &KeptRole| {
-        let bytes_max = bytes_max.filter(|max| *bytes > max - max / 5)?;
-        let is_full = *bytes >= bytes_max;
+        let bytes = bytes.saturating_sub(*evictable_bytes);
+        let bytes_max = bytes_max.filter(|max| bytes > max - max / 5)?;
+        let is_full = bytes >= bytes_max;
         let problem = if is_full {
             format!("The role {role} is at its limit, and refuses new kept messages.")
         } else {
             format!("The role {role} has used more than 80 % of its limit.")
         };
         let name = operands(&[role]);
-        let doubled = bytes_max.max(*bytes).saturating_mul(2);
+        let doubled = bytes_max.max(bytes).saturating_mul(2);
         let remedy = format!(
-            "Let its consumers catch up, delete its results and finished messages with `rolecast kept purge --finished {name}`, or raise the limit with `rolecast kept limit {name} {doubled}`."
+            "Let its consumers catch up, or raise the limit with `rolecast kept limit {name} {doubled}`."
         );
         Some(
             Finding::warning("role-full", problem, remedy)

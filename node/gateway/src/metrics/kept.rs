@@ -117,6 +117,9 @@ fn add_roles(writer: &mut MetricWriter<'_>, roles: &[KeptInfo]) {
     add("rolecast_kept_messages", |kept| kept.messages as f64);
     add("rolecast_kept_waiting", |kept| kept.waiting as f64);
     add("rolecast_kept_bytes", |kept| kept.bytes as f64);
+    add("rolecast_kept_evictable_bytes", |kept| {
+        kept.evictable_bytes as f64
+    });
     add("rolecast_kept_oldest_seconds", |kept| seconds(kept.oldest));
     add("rolecast_kept_overdue_seconds", |kept| {
         kept.overdue.as_secs_f64()

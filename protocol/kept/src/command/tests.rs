@@ -109,6 +109,14 @@ fn commands() -> Vec<Command> {
             format: Format::V5,
             ids_max: 6,
         },
+        Command::NoteFetched(vec![(role(), vec![1..2, 3..4])]),
+        Command::Evict {
+            amount: Amount {
+                records: 2,
+                bytes: 3,
+            },
+            takes_unfetched: true,
+        },
     ]
 }
 

@@ -158,6 +158,7 @@ impl Keeper {
                 && (self.store.size().missing == 0 || self.is_repair_exhausted()),
             is_leaving: self.is_leaving,
             longest_turn_ms: self.longest_turn().as_millis() as u16,
+            capacities: self.capacities(),
         }
     }
 

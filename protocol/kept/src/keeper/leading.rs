@@ -16,6 +16,7 @@ use siphasher::sip::SipHasher13;
 
 use super::admission::Roster;
 use super::clock::Clock;
+use super::evicting::Evicting;
 use super::leases::Reporters;
 use super::peers::Peers;
 use super::reading::Reads;
@@ -53,8 +54,7 @@ pub(super) struct LeaderState {
     pub(super) proposals: BTreeMap<LogIndex, Proposal>,
     /// Whether an entry from `propose_housekeeping` waits for its commit.
     is_housekeeping_pending: bool,
-    /// Whether the leader has refused a batch for lack of room since the last tick.
-    pub(super) has_refused: bool,
+    pub(super) evicting: Evicting,
     /// Whether the leader has refused a batch for lack of room since the last timeout tick.
     pub(super) may_step_down: bool,
     /// The last batch that the leader has refused, for as long as that would not fit.
@@ -103,6 +103,7 @@ pub(super) enum Proposal {
     Renew(QueryId, Recovery),
     Reconfigure,
     Housekeeping,
+    Eviction,
     /// An entry after which nothing has to be done.
     Preliminary,
     Begin(ConsumerId, Vec<Fetched>),
@@ -145,7 +146,7 @@ impl LeaderState {
             applied: Vec::new(),
             proposals: BTreeMap::new(),
             is_housekeeping_pending: false,
-            has_refused: false,
+            evicting: Evicting::default(),
             may_step_down: false,
             refusal: None,
             changed: BTreeSet::new(),
@@ -317,16 +318,19 @@ impl Leader<'_> {
             roles.insert(item.role);
         }
         // A full store still names the duplicates, or their sender would take them for not stored.
-        if !self.admit(cost)? {
+        if let Err(refusal) = self.admit(cost)? {
             let items = message::items(&batch.bytes);
             let known: Vec<_> = items
                 .map(|item| self.store.state.original_of(&item))
                 .collect();
             return Ok(Some(
-                if !batch.options.reschedules && known.iter().any(Option::is_some) {
+                if refusal == Reply::Full
+                    && !batch.options.reschedules
+                    && known.iter().any(Option::is_some)
+                {
                     self.reply_with_repeats(known, &batch.bytes)
                 } else {
-                    Reply::Full
+                    refusal
                 },
             ));
         }
@@ -541,7 +545,7 @@ impl Leader<'_> {
         self.forget_old_check_ins();
         self.reconfigure()?;
         self.propose_housekeeping()?;
-        self.state.has_refused = false;
+        self.tick_evictions()?;
         self.review_refusal();
         Ok(())
     }
@@ -568,10 +572,8 @@ impl Leader<'_> {
             return Ok(());
         }
         let now_ms = self.now_ms();
-        let is_hold_over = match self.store.state.era.hold {
-            Hold::Over | Hold::Beginning => false,
-            Hold::Until(until_ms) => until_ms <= now_ms || self.does_hold_block_sends(),
-        };
+        let hold = self.store.state.era.hold;
+        let is_hold_over = matches!(hold, Hold::Until(until_ms) if until_ms <= now_ms);
         let command = if self.state.is_upgrading {
             Command::RaiseFormat {
                 format: Format::LATEST,
@@ -591,11 +593,6 @@ impl Leader<'_> {
         };
         self.state.is_housekeeping_pending = self.propose(&command, &[], Proposal::Housekeeping)?;
         Ok(())
-    }
-
-    /// Whether sends fail, or soon would, while finished messages are held.
-    fn does_hold_block_sends(&self) -> bool {
-        self.state.has_refused || self.store.room_bytes() < 2 * self.store.segment_bytes()
     }
 
     /// Handles the committed proposals, runs the schedulers, and answers waiting queries.
@@ -620,6 +617,7 @@ impl Leader<'_> {
         if self.state.is_upgrading {
             return Ok(());
         }
+        self.evict_if_grown()?;
         self.run_schedules()?;
         let now_ms = self.now_ms();
         if self.state.due_ms.take_if(|due| *due <= now_ms).is_some() {
@@ -723,6 +721,7 @@ impl Leader<'_> {
                 return Ok(());
             }
             (Proposal::Preliminary, _) => return Ok(()),
+            (Proposal::Eviction, effect) => return self.on_eviction_committed(&effect),
             (Proposal::Housekeeping, effect) => return self.on_housekeeping_committed(effect),
             // The scheduler that proposed the entry has ended, and another may have the same consumer.
             (Proposal::Begin(consumer, _) | Proposal::Settle(consumer, _), _)
@@ -781,7 +780,7 @@ fn reply_to(effect: Effect) -> Reply {
     match effect {
         Effect::Stored { outcomes, .. } => Reply::Stored(outcomes, Vec::new()),
         Effect::Outdated => Reply::Unknown,
-        Effect::Count(count) => Reply::Count(count),
+        Effect::Count(count) | Effect::Evicted(count) => Reply::Count(count),
         Effect::Expired { .. } => Reply::Count(0),
         Effect::Limit(limit) => Reply::Limit(limit),
     }

@@ -56,6 +56,8 @@ struct Waiter {
     id: QueryId,
     position: u64,
     is_job: bool,
+    /// Whether the result goes to the client, and not only into a status.
+    fetches: bool,
     until_ms: u64,
 }
 
@@ -195,6 +197,7 @@ impl Leader<'_> {
                     id,
                     position,
                     is_job,
+                    fetches: true,
                     until_ms,
                 };
                 return self.outcome(&role, waiter);
@@ -224,6 +227,7 @@ impl Leader<'_> {
             id,
             position,
             is_job: true,
+            fetches: false,
             until_ms: 0,
         };
         let reply = self.outcome(&consumer.role, waiter)?;
@@ -393,7 +397,12 @@ impl Leader<'_> {
                     ..message_id(name, waiter.position)
                 };
                 match self.store.read(&id) {
-                    Ok(result) => Outcome::Taken(Some(result)),
+                    Ok(result) => {
+                        if waiter.fetches {
+                            self.on_result_fetched(name, waiter.position);
+                        }
+                        Outcome::Taken(Some(result))
+                    }
                     Err(trouble) => return Some(Reply::Unavailable(trouble)),
                 }
             }
@@ -425,9 +434,7 @@ impl Leader<'_> {
                     consumer.overdue_ms = overdue_ms(slots_in(role, pending), now_ms);
                 }
             }
-            let claimed = role.consumers.values().map(|own| own.first_position);
-            let unclaimed = 0..claimed.min().unwrap_or(u64::MAX);
-            let unclaimed_ms = overdue_ms(slots_in(role, std::iter::once(unclaimed)), now_ms);
+            let unclaimed_ms = overdue_ms(slots_in(role, role.unclaimed().into_ranges()), now_ms);
             let overdue = consumers.iter().map(|consumer| consumer.overdue_ms);
             RoleStatus {
                 overdue_ms: overdue.fold(unclaimed_ms, u64::max),
@@ -435,6 +442,7 @@ impl Leader<'_> {
                 messages: role.messages.count(),
                 waiting,
                 bytes: role.bytes(),
+                evictable_bytes: role.evictable_bytes(),
                 bytes_max: role.bytes_max,
                 oldest_ms: role.age_ms(first, now_ms),
                 next_position: role.next_position,

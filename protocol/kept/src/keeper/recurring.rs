@@ -351,8 +351,8 @@ impl Leader<'_> {
             return Ok(Err(Reply::Limit(Limit::Schedules)));
         }
         // The definition takes room in the log, and in the two checkpoints for which a store keeps a reserve.
-        if !self.admit(draft.bytes + 3 * bytes)? {
-            return Ok(Err(Reply::Full));
+        if let Err(refusal) = self.admit(draft.bytes + 3 * bytes)? {
+            return Ok(Err(refusal));
         }
         draft.bytes += 3 * bytes;
         draft.set_bytes += bytes;
@@ -403,8 +403,8 @@ impl Leader<'_> {
         // Scheduled times are whole seconds, and the job's header shows no more than that.
         let time_ms = draft.now_ms - draft.now_ms % 1_000;
         let message = spec.job_for(name, *origin, time_ms, &id);
-        if !self.admit(draft.bytes + cost_of(&message))? {
-            return Ok(Err(Reply::Full));
+        if let Err(refusal) = self.admit(draft.bytes + cost_of(&message))? {
+            return Ok(Err(refusal));
         }
         let awaited = PendingReply::Job(spec.queue.clone(), draft.jobs);
         let mut progress = schedule.progress.clone();
@@ -458,7 +458,7 @@ impl Leader<'_> {
 
     fn has_room_for(&mut self, draft: &Draft, caught_up: &CaughtUp) -> io::Result<bool> {
         match &caught_up.job {
-            Some((_, message)) => self.admit(draft.bytes + cost_of(message)),
+            Some((_, message)) => Ok(self.admit(draft.bytes + cost_of(message))?.is_ok()),
             None => Ok(true),
         }
     }

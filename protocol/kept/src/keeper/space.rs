@@ -1,5 +1,6 @@
 //! When a lack of disk space or memory refuses sends.
 //!
+//! While history is in the way, a sender only waits for its eviction: see `evicting.rs`.
 //! Each keeper advertises, in every envelope, the size up to which its log can grow.
 //! If any keeper is at its configured limit, or its index has filled its memory, sends are refused, since all keepers hold the same messages.
 //! A full disk is a failure of one machine, and so is memory that the node's other work has taken: while a majority has room, its keeper falls behind and does not campaign. If it leads, it steps down when it has to refuse a batch.
@@ -12,6 +13,7 @@ use super::leading::Leader;
 use super::peers::{Peer, Peers};
 use super::{Keeper, Phase};
 use crate::message::{BatchBuilder, PAYLOAD_BYTES_MAX};
+use crate::query::{Reply, Trouble};
 use crate::store::Store;
 
 /// Set in `log_bytes_max` if the bound is the disk or the node's other work, and no configured limit.
@@ -81,12 +83,16 @@ impl Keeper {
 }
 
 impl Leader<'_> {
-    /// Allocates space for a batch; returns false if a keeper lacks the room.
-    pub(super) fn admit(&mut self, bytes: u64) -> io::Result<bool> {
+    /// Allocates space for a batch. The inner error is the reply if a keeper lacks the room.
+    pub(super) fn admit(&mut self, bytes: u64) -> io::Result<Result<(), Reply>> {
         let is_allowed = self.may_log_grow(bytes);
         if is_allowed && self.store.admit(bytes)? {
             self.state.refusal.take_if(|refusal| refusal.bytes <= bytes);
-            return Ok(true);
+            return Ok(Ok(()));
+        }
+        self.state.may_step_down = true;
+        if self.evict_for(bytes)? {
+            return Ok(Err(Reply::Unavailable(Trouble::Busy)));
         }
         let room_bytes = if is_allowed {
             bytes.max(self.store.room_bytes() + 1)
@@ -94,9 +100,7 @@ impl Leader<'_> {
             bytes
         };
         self.state.refusal = Some(Refusal { bytes, room_bytes });
-        self.state.has_refused = true;
-        self.state.may_step_down = true;
-        Ok(false)
+        Ok(Err(Reply::Full))
     }
 
     /// Forgets a refusal once there is room for its batch.

@@ -43,6 +43,7 @@ pub enum EntryKind {
     Store(StoreOptions),
     Purge(Vec<Range<u64>>),
     PurgeFinished,
+    Evict,
     Revive(Range<u64>),
     /// The name of a consumer, and a position.
     Rewind(String, u64),
@@ -142,6 +143,7 @@ impl EntryKind {
             }) => store(replaces, running.is_some()),
             Some(Command::Purge(_, ranges)) => EntryKind::Purge(ranges),
             Some(Command::PurgeFinished(..)) => EntryKind::PurgeFinished,
+            Some(Command::Evict { .. }) => EntryKind::Evict,
             Some(Command::Revive { positions, .. }) => EntryKind::Revive(positions),
             Some(Command::Rewind(id, position)) => EntryKind::Rewind(id.name, position),
             Some(Command::RetryNow(_)) => EntryKind::RetryNow,

@@ -293,9 +293,6 @@ impl Role {
     ) {
         let position = open.id.position;
         let is_for_ticket = name == DEFAULT_CONSUMER;
-        if is_for_ticket {
-            self.jobs.remove(position);
-        }
         let is_done = is_for_ticket
             && open.state == AttemptState::Deciding
             && matches!(next, Next::Done { .. });
@@ -318,6 +315,11 @@ impl Role {
                 is_history: false,
             };
             self.results.insert(position, slot);
+        }
+        if is_for_ticket && self.results.get(position).is_some() {
+            self.jobs.clear_deadline(position);
+        } else if is_for_ticket {
+            self.jobs.remove(position);
         }
     }
 

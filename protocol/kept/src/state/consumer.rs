@@ -135,13 +135,14 @@ impl Consumer {
         }
     }
 
-    /// Makes the held messages that the former filter has rejected pending again, for the current filter.
-    pub(super) fn reconsider_left_out(&mut self) {
+    /// Makes the held messages that the former filter has rejected pending again, for the current filter, and returns them.
+    pub(super) fn reconsider_left_out(&mut self) -> Ranges {
         let left_out = std::mem::take(&mut self.left_out);
         self.discarded = self.discarded.saturating_sub(left_out.count());
         left_out
             .ranges()
             .for_each(|range| self.pending.insert_all(range));
+        left_out
     }
 
     /// When a result expires, if its job expires at `job_ms`.

@@ -1,4 +1,4 @@
-//! The ids and the timeouts of a role's stored jobs.
+//! The ids and the timeouts of a role's stored jobs. From format 5 on, an id stays for as long as its job's result does.
 
 use serde::{Deserialize, Serialize};
 
@@ -68,14 +68,23 @@ impl JobIndex {
     /// Takes the next job that has timed out, and clears its deadline so that its dead letter can be requeued.
     pub(super) fn take_overdue(&mut self, now_ms: u64) -> Option<u64> {
         let position = self.first_overdue(now_ms)?;
-        let entry = self.take_entry(position)?;
-        self.insert(
-            position,
-            JobEntry {
-                deadline_ms: None,
-                ..entry
-            },
-        );
+        self.clear_deadline(position);
         Some(position)
+    }
+
+    pub(super) fn clear_deadline(&mut self, position: u64) {
+        let entry = self.entries.get(&position);
+        if entry.is_some_and(|entry| entry.deadline_ms.is_some())
+            && let Some(entry) = self.take_entry(position)
+        {
+            let deadline_ms = None;
+            self.insert(
+                position,
+                JobEntry {
+                    deadline_ms,
+                    ..entry
+                },
+            );
+        }
     }
 }

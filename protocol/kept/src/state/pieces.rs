@@ -79,13 +79,18 @@ enum Part {
     Format(Format),
 }
 
-/// What format 3 adds to a role.
+/// What the formats from 3 on add to a role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum RolePart {
     Retention(Retention),
     Ends(Vec<(u64, (u64, End))>),
     Jobs(Vec<(u64, JobEntry)>),
     Begun(Vec<Range<u64>>),
+    /// What the consumer of this name has processed.
+    Processed(String, Vec<Range<u64>>),
+    /// This and the next variant follow the slots to which they refer.
+    Evictable(Vec<Range<u64>>),
+    Fetched(Vec<Range<u64>>),
 }
 
 /// What the formats from 3 on add to a consumer.
@@ -325,10 +330,17 @@ impl RolePart {
         let retention = role.ends.retention.take();
         // With a retention, the ends may be too many for one piece.
         let ends = retention.map(|_| std::mem::take(&mut role.ends.ranges));
+        let history = std::mem::take(&mut role.history);
+        let processed = history.processed.into_iter().flat_map(|(name, own)| {
+            lists_of(&own).map(move |list| RolePart::Processed(name.clone(), list))
+        });
         (retention.map(RolePart::Retention).into_iter())
             .chain(lists(ends.unwrap_or_default()).map(RolePart::Ends))
             .chain(lists(std::mem::take(&mut role.jobs.entries).into_entries()).map(RolePart::Jobs))
             .chain(lists_of(&role.begun).map(RolePart::Begun))
+            .chain(processed)
+            .chain(lists_of(&history.messages.positions).map(RolePart::Evictable))
+            .chain(lists_of(&history.fetched.positions).map(RolePart::Fetched))
     }
 
     fn add_to(self, role: &mut Role) {
@@ -339,6 +351,20 @@ impl RolePart {
                 .into_iter()
                 .for_each(|(at, job)| role.jobs.insert(at, job)),
             RolePart::Begun(all) => all.into_iter().for_each(|one| role.begun.insert_all(one)),
+            RolePart::Processed(name, all) => {
+                let own = role.history.processed.entry(name).or_default();
+                all.into_iter().for_each(|one| own.insert_all(one));
+            }
+            RolePart::Evictable(all) => {
+                for range in all {
+                    role.history.messages.insert_all(&role.messages, range);
+                }
+            }
+            RolePart::Fetched(all) => {
+                for range in all {
+                    role.history.fetched.insert_all(&role.results, range);
+                }
+            }
         }
     }
 }

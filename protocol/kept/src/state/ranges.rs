@@ -43,6 +43,16 @@ impl Ranges {
         self.ends.iter().map(|&(start, end)| start..end)
     }
 
+    /// The parts of the ranges that lie within another.
+    pub(crate) fn within(&self, outer: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+        let before = self.ends.last_up_to(&outer.start);
+        let first = before.map_or(outer.start, |&(start, _)| start);
+        let all = self.ends.iter_from(&first);
+        all.take_while(move |(start, _)| *start < outer.end)
+            .map(move |&(start, end)| start.max(outer.start)..end.min(outer.end))
+            .filter(|part| !part.is_empty())
+    }
+
     pub(crate) fn into_ranges(self) -> impl Iterator<Item = Range<u64>> {
         self.ends.into_entries().map(|(start, end)| start..end)
     }
@@ -72,6 +82,25 @@ impl Ranges {
         }
         self.ends.insert(start, end);
         self.count += end - start;
+    }
+
+    /// Removes all members in a range, and returns them.
+    pub(crate) fn remove_all(&mut self, range: Range<u64>) -> Vec<Range<u64>> {
+        let parts = Vec::from_iter(self.within(range));
+        for part in &parts {
+            let whole = self.ends.last_up_to(&part.start);
+            let &(start, end) = whole.expect("a part lies in a range");
+            if part.end < end {
+                self.ends.insert(part.end, end);
+            }
+            if start == part.start {
+                self.ends.remove(&start);
+            } else {
+                self.ends.insert(start, part.start);
+            }
+            self.count -= part.end - part.start;
+        }
+        parts
     }
 
     /// Returns whether the position was a member.
@@ -122,6 +151,10 @@ mod tests {
                 0 => {
                     ranges.insert_all(at..at + 4);
                     plain.extend(at..at + 4);
+                }
+                3 => {
+                    let removed = ranges.remove_all(at..at + 5).into_iter().flatten();
+                    assert!(removed.eq((at..at + 5).filter(|own| plain.remove(own))));
                 }
                 1 | 2 => {
                     ranges.insert(at);

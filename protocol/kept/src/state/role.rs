@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::consumer::{Consumer, Dead, LastFailure, NO_REASON};
 use super::ends::{Cause, End, Ends, JobEnd, Removal};
+use super::history::History;
 use super::jobs::{JobEntry, JobIndex};
 use super::keys::{self, Keys};
 use super::ranges::Ranges;
@@ -39,6 +40,7 @@ pub(crate) struct Role {
     pub(crate) consumers: BTreeMap<String, Box<Consumer>>,
     pub(crate) ends: Ends,
     pub(super) jobs: JobIndex,
+    pub(super) history: History,
     /// The stored messages that a program may have begun. Empty before format 3.
     pub(super) begun: Ranges,
     /// No message is stored while the role has this many bytes.
@@ -97,11 +99,14 @@ impl Role {
 
     /// Whether the role is empty except for a consumer that only jobs have created. The next job would create that consumer again.
     pub(super) fn is_idle_queue(&self) -> bool {
+        !self.has_content() && self.has_no_subscription()
+    }
+
+    /// Whether the role has no consumer, or only an idle one that jobs have created.
+    pub(super) fn has_no_subscription(&self) -> bool {
         let mut consumers = self.consumers.iter();
-        let is_implicit = consumers.all(|(name, consumer)| {
-            consumer.is_implicit(name) && consumer.attempts.open.is_empty()
-        });
-        !self.has_content() && is_implicit
+        consumers
+            .all(|(name, consumer)| consumer.is_implicit(name) && consumer.attempts.open.is_empty())
     }
 
     fn has_content(&self) -> bool {
@@ -129,8 +134,8 @@ impl Role {
         format: Format,
     ) -> Result<u64, Limit> {
         // Held messages are finished, so they must not cause a new message to be refused.
-        if self.is_holding && self.is_full_without(&[]) {
-            self.end_hold();
+        if self.is_holding && self.is_full_without(0) {
+            self.end_hold(format);
         }
         let key = Some(properties.key).filter(|key| !key.is_empty());
         let replaced = key.filter(|_| earlier == Earlier::Removed);
@@ -138,7 +143,15 @@ impl Role {
         if key.is_some_and(|key| !self.keys.has_room_for(key)) {
             return Err(Limit::Keys);
         }
-        if self.is_full_without(&replaced) {
+        let evictable_bytes = if format.has(Rule::History) {
+            self.evictable_bytes()
+        } else {
+            0
+        };
+        let held = (replaced.iter()).filter(|at| !self.history.messages.positions.contains(**at));
+        let slots = held.filter_map(|at| self.messages.get(*at));
+        let replaced_bytes: u64 = slots.map(|slot| u64::from(slot.bytes)).sum();
+        if self.is_full_without(replaced_bytes + evictable_bytes) {
             return Err(Limit::Bytes);
         }
         if matches!(properties.kind, Kind::Job(_)) {
@@ -151,6 +164,9 @@ impl Role {
                 Cause::Replaced,
                 format.with(Rule::LastingJobOutcomes),
             );
+        }
+        if evictable_bytes > 0 {
+            self.make_room();
         }
         let position = self.next_position;
         self.next_position = position.saturating_add(1);
@@ -169,26 +185,22 @@ impl Role {
         if let Some(key) = key
             && let Some(superseded) = self.keys.set_newest(key.into(), position)
         {
-            self.release(superseded);
+            self.release(superseded, format);
             if earlier != Earlier::Untracked && self.messages.get(superseded).is_some() {
                 self.keys.add_earlier(superseded, keys::hash(key));
             }
         }
         if !is_pending {
-            self.release(position);
+            self.release(position, format);
         }
         Ok(position)
     }
 
-    /// Whether the role would be at its limit after these messages have gone.
+    /// Whether the role would be at its limit after this many bytes have gone.
     ///
     /// The size of the next message does not count, or a small one could pass a large one of the same sender.
-    fn is_full_without(&self, positions: &[u64]) -> bool {
-        self.bytes_max.is_some_and(|bytes_max| {
-            let slots = positions.iter().filter_map(|at| self.messages.get(*at));
-            let freed: u64 = slots.map(|slot| u64::from(slot.bytes)).sum();
-            self.bytes().saturating_sub(freed) >= bytes_max
-        })
+    pub(super) fn is_full_without(&self, freed: u64) -> bool {
+        (self.bytes_max).is_some_and(|bytes_max| self.bytes().saturating_sub(freed) >= bytes_max)
     }
 
     /// Makes a new message pending at the consumers that want it; returns whether any does.
@@ -237,7 +249,10 @@ impl Role {
 
     /// What the removal of one message costs, in units of [`REMOVALS_MAX`](super::REMOVALS_MAX).
     pub(crate) fn removal_cost(&self) -> usize {
-        self.consumers.len().max(1)
+        self.consumers
+            .len()
+            .max(self.history.processed.len())
+            .max(1)
     }
 
     pub(crate) fn last(&self, key: &str) -> Option<u64> {
@@ -248,7 +263,7 @@ impl Role {
         self.keys.newest.len() as u64
     }
 
-    /// Finds or creates a consumer. A new consumer begins with the stored messages from `first_position` on.
+    /// Finds or creates a consumer. A new consumer begins with the stored messages from `first_position` on that no earlier consumer of its name has processed.
     pub(super) fn consumer_or_new(
         &mut self,
         name: &str,
@@ -261,6 +276,11 @@ impl Role {
             let mut consumer = Box::<Consumer>::default();
             consumer.first_position = first_position;
             consumer.pending = self.messages.positions_from(first_position);
+            let processed = self.history.processed.get(name);
+            for range in processed.into_iter().flat_map(Ranges::ranges) {
+                consumer.pending.remove_all(range);
+            }
+            self.history.on_pending(&self.messages, &consumer.pending);
             self.consumers.insert(name.to_owned(), consumer);
         }
         Ok(self
@@ -295,21 +315,27 @@ impl Role {
         for range in positions.ranges() {
             consumer.pending.insert_all(range);
         }
+        let count = consumer.pending.count() - before;
+        self.history.on_rewound(name, position);
+        self.history.on_pending(&self.messages, &positions);
         if name == DEFAULT_CONSUMER {
             // A job that runs again gets another result.
             let results = self.results.from(position).map(|(at, _)| at);
             for at in Vec::from_iter(results.filter(|at| positions.contains(*at))) {
-                self.results.remove(at);
+                self.remove_result(at);
             }
         }
-        consumer.pending.count() - before
+        count
     }
 
-    /// Removes the finished messages that were held.
-    pub(super) fn end_hold(&mut self) {
+    /// Ends the hold. Before format 5, that removes the finished messages.
+    pub(super) fn end_hold(&mut self, format: Format) {
         self.is_holding = false;
         for consumer in self.consumers.values_mut() {
             consumer.left_out = Ranges::default();
+        }
+        if format.has(Rule::History) {
+            return;
         }
         let pending = self.pending();
         let mut next = 0;
@@ -321,7 +347,7 @@ impl Role {
             };
             // A backlog is skipped as a whole.
             next = pending.end_of_range_with(position).unwrap_or_else(|| {
-                self.release(position);
+                self.release(position, format);
                 after
             });
         }
@@ -332,7 +358,7 @@ impl Role {
         slot.map(|(position, _)| position)
     }
 
-    /// Removes a consumer, and the messages that only it had left, unless it was the last one.
+    /// Removes a consumer, and releases the messages that only it had left.
     pub(super) fn forget(&mut self, name: &str, format: Format) -> bool {
         // A message that goes without a record counts as taken, so its ticket would say *done*.
         if let Some(own) = self.consumers.get(name)
@@ -352,6 +378,10 @@ impl Role {
         let Some(consumer) = self.consumers.remove(name) else {
             return false;
         };
+        if format.has(Rule::History) {
+            self.on_forgotten(&consumer, format);
+            return true;
+        }
         if self.consumers.is_empty() {
             return true;
         }
@@ -361,12 +391,12 @@ impl Role {
                 // The backlog of another consumer is skipped as a whole.
                 match elsewhere.end_of_range_with(position) {
                     Some(end) => range.start = end,
-                    None => self.release(position),
+                    None => self.release(position, format),
                 }
             }
         }
         for &position in consumer.dead.keys() {
-            self.release(position);
+            self.release(position, format);
         }
         true
     }
@@ -391,6 +421,11 @@ impl Role {
                 let result_bytes = next.result_bytes();
                 if next == Next::Discarded {
                     consumer.discard(position, self.is_holding);
+                } else if format.has(Rule::History) {
+                    self.history.on_processed(name, position);
+                    if name == DEFAULT_CONSUMER {
+                        self.jobs.clear_deadline(position);
+                    }
                 }
                 if name == DEFAULT_CONSUMER {
                     // A consumer that was forgotten may have been created again.
@@ -411,7 +446,7 @@ impl Role {
                     };
                     self.results.insert(position, slot);
                 }
-                return self.release(position);
+                return self.release(position, format);
             }
             Next::Dead { reason } => {
                 consumer.attempts.restored.remove(position);
@@ -471,32 +506,50 @@ impl Role {
         firsts.min().unwrap_or(u64::MAX)
     }
 
-    /// Removes a message if nothing holds it any more.
-    fn release(&mut self, position: u64) {
-        let is_held = self.is_holding
-            || self.is_unfinished(position)
-            || self.keys.is_newest(position)
-            || self
-                .messages
-                .get(position)
-                .is_none_or(|slot| slot.is_history);
-        if !is_held {
+    /// Makes a message evictable if nothing holds it any more. Before format 5, it is removed instead.
+    pub(super) fn release(&mut self, position: u64, format: Format) {
+        if self.is_unfinished(position) || self.keys.is_newest(position) {
+            return;
+        }
+        let Some(slot) = self.messages.get(position).filter(|slot| !slot.is_history) else {
+            return;
+        };
+        if self.history.is_processed(position) {
+            self.history.messages.insert(position, slot);
+        } else if !format.has(Rule::History) && !self.is_holding {
             self.remove(position);
         }
     }
 
     fn remove(&mut self, position: u64) {
-        self.messages.remove(position);
+        if let Some(slot) = self.messages.remove(position) {
+            self.history.on_message_removed(position, slot);
+        }
         self.keys.remove(position);
         self.tags.remove(position);
         self.jobs.remove(position);
         self.begun.remove(position);
     }
 
+    /// Removes a result, and its job's id if nothing else is left of the job.
+    pub(super) fn remove_result(&mut self, position: u64) {
+        if let Some(slot) = self.results.remove(position) {
+            self.history.fetched.remove(position, slot);
+            if self.messages.get(position).is_none() && !self.is_undecided(position) {
+                self.jobs.remove(position);
+            }
+        }
+    }
+
+    /// Whether a stored message waits for the first consumer that gets it.
+    fn is_unclaimed(&self, position: u64) -> bool {
+        position < self.first_claimed() && !self.history.is_processed(position)
+    }
+
     /// Whether a consumer has yet to finish a stored message, or it waits for one.
     pub(super) fn is_unfinished(&self, position: u64) -> bool {
         let mut consumers = self.consumers.values();
-        position < self.first_claimed()
+        self.is_unclaimed(position)
             || consumers
                 .any(|own| own.pending.contains(position) || own.dead.contains_key(&position))
     }
@@ -504,7 +557,7 @@ impl Role {
     /// Whether a message waits for a consumer, or for the first one to be created.
     fn is_waiting(&self, position: u64) -> bool {
         let mut consumers = self.consumers.values();
-        position < self.first_claimed() || consumers.any(|own| own.pending.contains(position))
+        self.is_unclaimed(position) || consumers.any(|own| own.pending.contains(position))
     }
 
     /// Whether the removal of one consumer's dead letter would take another consumer's work, or the result of a job.
@@ -596,9 +649,15 @@ impl Role {
         }
         let job = self.jobs.remove(position);
         self.remove(position);
-        if let Some(job) = job.filter(|_| self.is_undecided(position)) {
-            // The message's attempt goes on, and so does its timeout.
-            self.jobs.insert(position, JobEntry { id: None, ..job });
+        if let Some(job) = job {
+            // The message's attempt goes on, and so does its timeout. The id finds that attempt, and the result.
+            let is_running = self.is_undecided(position);
+            let has_record = is_running || self.results.get(position).is_some();
+            let rest = JobEntry {
+                id: job.id.filter(|_| has_record && format.has(Rule::History)),
+                deadline_ms: job.deadline_ms.filter(|_| is_running),
+            };
+            self.jobs.insert(position, rest);
         }
         for consumer in self.consumers.values_mut() {
             consumer.forget_message(position);
@@ -684,11 +743,10 @@ impl Role {
                 }),
             ));
         }
-        let first_claimed = self.first_claimed();
         let is_plain = |at| self.messages.get(at).is_some_and(|slot| !slot.is_history);
         missed.push((
             None,
-            count(&|at| at < first_claimed && is_plain(at) && !self.keys.has_key(at)),
+            count(&|at| self.is_unclaimed(at) && is_plain(at) && !self.keys.has_key(at)),
         ));
         for &position in positions {
             self.evict(position, Cause::Expired, format);
@@ -729,7 +787,14 @@ impl Role {
         let mut consumers = consumers
             .filter(|own| own.first_position <= position)
             .peekable();
-        let mut is_waiting = consumers.peek().is_none();
+        let is_processed = || {
+            if is_job {
+                self.history.is_processed_by(DEFAULT_CONSUMER, position)
+            } else {
+                self.history.is_processed(position)
+            }
+        };
+        let mut is_waiting = consumers.peek().is_none() && !is_processed();
         for consumer in consumers {
             if let Some(Dead { attempts, reason }) = consumer.dead.get(&position) {
                 let attempts = *attempts;
@@ -747,14 +812,19 @@ impl Role {
 
     /// How many messages some consumer has not finished or no consumer gets, and the first of them.
     pub(crate) fn waiting(&self) -> (u64, Option<u64>) {
-        if self.consumers.is_empty() {
-            return (self.messages.count(), self.first_position_from(0));
+        let mut all = self.pending();
+        (self.unclaimed().ranges()).for_each(|range| all.insert_all(range));
+        (all.count(), all.first_from(0))
+    }
+
+    /// The messages that no consumer gets, and that none has processed.
+    pub(crate) fn unclaimed(&self) -> Ranges {
+        let end = self.first_claimed();
+        let mut all = self.messages.positions_in(0..end);
+        for range in self.history.processed_within(0..end).ranges() {
+            all.remove_all(range);
         }
-        let all = self.pending();
-        match self.messages.count_below(self.first_claimed()) {
-            0 => (all.count(), all.first_from(0)),
-            count => (count + all.count(), self.first_position_from(0)),
-        }
+        all
     }
 
     /// The messages that are pending at any consumer.
@@ -801,6 +871,9 @@ impl Role {
             .values()
             .map(|consumer| consumer.checkpoint_bytes())
             .sum();
-        256 + 20 * entries + self.keys.checkpoint_bytes() + consumers
+        256 + 20 * entries
+            + self.keys.checkpoint_bytes()
+            + self.history.checkpoint_bytes()
+            + consumers
     }
 }

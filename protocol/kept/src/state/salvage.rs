@@ -7,6 +7,7 @@ use std::ops::Bound;
 
 use rolecast_membership::RoleName;
 
+use super::history::History;
 use super::ids;
 use super::repeats::LastBatch;
 use super::role::Role;
@@ -150,6 +151,7 @@ fn start_over(role: &mut Role) {
     let pending = role.messages.positions_from(0);
     role.keys.retain(|position| pending.contains(position));
     role.tags.retain(|position| pending.contains(position));
+    role.history = History::default();
     for consumer in role.consumers.values_mut() {
         consumer.forget_progress(pending.clone());
     }

@@ -3,6 +3,7 @@
 //! So a checkpoint of millions of messages begins with a cheap clone, and is written while the state moves on.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::ranges::Ranges;
@@ -91,30 +92,25 @@ impl Slots {
         })
     }
 
-    /// The positions from `first` on. A chunk without gaps takes one step.
     pub(crate) fn positions_from(&self, first: u64) -> Ranges {
+        self.positions_in(first..u64::MAX)
+    }
+
+    /// The positions in a range. A chunk without gaps takes one step.
+    pub(crate) fn positions_in(&self, range: Range<u64>) -> Ranges {
         let mut positions = Ranges::default();
-        for (&number, chunk) in self.chunks.range(first / CHUNK..) {
+        for (&number, chunk) in self.chunks.range(range.start / CHUNK..=range.end / CHUNK) {
             let own = chunk.slots.iter().map(|packed| packed.position(number));
             let start = own.clone().next().unwrap_or(0);
             let last = own.clone().next_back().unwrap_or(0);
             if last - start == chunk.slots.len() as u64 - 1 {
-                positions.insert_all(start.max(first)..last.saturating_add(1));
+                positions.insert_all(start.max(range.start)..last.saturating_add(1).min(range.end));
             } else {
-                own.filter(|at| *at >= first)
+                own.filter(|at| range.contains(at))
                     .for_each(|at| positions.insert(at));
             }
         }
         positions
-    }
-
-    /// The number of slots below a position.
-    pub(crate) fn count_below(&self, end: u64) -> u64 {
-        let whole = self.chunks.range(..end / CHUNK);
-        let whole: usize = whole.map(|(_, chunk)| chunk.slots.len()).sum();
-        let last = self.chunks.get(&(end / CHUNK));
-        let rest = last.map_or(0, |chunk| chunk.find(end).unwrap_or_else(|after| after));
-        (whole + rest) as u64
     }
 
     /// Adds a slot, unless the position has one.

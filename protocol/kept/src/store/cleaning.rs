@@ -51,6 +51,8 @@ pub(super) struct Cleaner {
     size: Size,
     free_bytes: u64,
     measured_at: u64,
+    /// Whether the file system has refused a batch in this tick although it showed free space, as under a quota.
+    is_at_quota: bool,
     /// The end of the log and the live bytes when a cycle was last considered.
     planned_at: (u64, u64),
     planned_index: LogIndex,
@@ -149,6 +151,7 @@ impl Store {
     pub(crate) fn tick(&mut self) {
         self.cleaner.hold_ticks = self.cleaner.hold_ticks.saturating_sub(1);
         self.cleaner.plan_ticks = self.cleaner.plan_ticks.saturating_sub(1);
+        self.cleaner.is_at_quota = false;
         self.retry_unreadable();
         self.measure();
     }
@@ -183,6 +186,19 @@ impl Store {
         2 * self.cleaner.size.checkpoint_bytes + RESERVE_SEGMENTS * self.anchor.segment_bytes
     }
 
+    /// The part of the files that no message can use, however small the state is.
+    pub(crate) fn overhead_bytes(&self) -> u64 {
+        RESERVE_SEGMENTS * self.anchor.segment_bytes + MARGIN_BYTES + anchor::FILE_BYTES
+    }
+
+    /// The size to which the file system lets the files grow.
+    pub(crate) fn possible_file_bytes(&self) -> u64 {
+        if self.cleaner.is_at_quota {
+            return self.file_bytes();
+        }
+        (self.file_bytes()).saturating_add(self.cleaner.free_bytes / FREE_SPACE_SHARE)
+    }
+
     /// How many bytes can be written within the limit, the reserve included.
     fn available_bytes(&self) -> u64 {
         let length = self.anchor.segment_bytes;
@@ -203,6 +219,12 @@ impl Store {
         self.available_bytes().saturating_sub(promised)
     }
 
+    /// How many bytes of new messages the store would accept once its history has made room.
+    pub(crate) fn room_bytes_without_history(&self) -> u64 {
+        let history = self.cleaner.size.first_to_evict + self.cleaner.size.unfetched;
+        self.room_bytes() + history.bytes + INDEX_BYTES * history.records
+    }
+
     /// Whether the store's file system has less room for it than its limit has.
     pub(crate) fn is_bound_by_disk(&self) -> bool {
         let below_limit = self.bytes_max.saturating_sub(self.file_bytes());
@@ -215,7 +237,11 @@ impl Store {
 
     /// Allocates space for new messages, if the reserve stays untouched.
     pub(crate) fn admit(&mut self, bytes: u64) -> io::Result<bool> {
-        Ok(bytes <= self.room_bytes() && self.journal.reserve(bytes + self.reserve_bytes())?)
+        if bytes > self.room_bytes() {
+            return Ok(false);
+        }
+        self.cleaner.is_at_quota = !self.journal.reserve(bytes + self.reserve_bytes())?;
+        Ok(!self.cleaner.is_at_quota)
     }
 
     /// Allocates space for one record, even from the reserve; returns false if no room would be left for a checkpoint.

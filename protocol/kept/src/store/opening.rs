@@ -158,7 +158,7 @@ impl Store {
     pub(crate) fn bootstrap_era(&mut self, membership: Membership, wall_ms: u64) -> io::Result<()> {
         while self.commit_next().is_some() {}
         let mut state = self.state.clone();
-        state.format = Format::LATEST;
+        state.raise_format(Format::LATEST);
         state.members = None;
         state.begin_era(0, wall_ms);
         if self.damage.is_some() {
@@ -182,6 +182,8 @@ impl Store {
             transient_error: None,
         };
         Store {
+            memory_allowance: u64::MAX,
+            memory_limit: u64::MAX,
             memory_room: u64::MAX,
             is_index_full: false,
             is_crowded_out: false,

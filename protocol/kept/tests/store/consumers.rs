@@ -144,8 +144,8 @@ fn a_consumer_is_rewound_among_the_stored_messages() {
         1,
         &rolecast_queue::Outcome::Rejected("no".to_owned()),
     );
-    assert_eq!(cluster.ask(rewind), Reply::Count(2));
-    assert_eq!(cluster.finished_positions(&billing(), 2), [2, 4]);
+    assert_eq!(cluster.ask(rewind), Reply::Count(3));
+    assert_eq!(cluster.finished_positions(&billing(), 3), [2, 3, 4]);
     assert_eq!(cluster.consumer_of("a").dead, 0);
 }
 
@@ -198,12 +198,13 @@ fn a_worker_with_another_filter_waits_and_loses_nothing() {
         assert_eq!(cluster.finished_positions(&billing(), 3), [1, 4, 7]);
         // The first worker was only cut off.
         assert!(!eu.check_in(&mut cluster));
-        assert_eq!(cluster.payloads("a"), ["eu"]);
+        let waiting = &cluster.roles()[0];
+        assert_eq!((waiting.waiting, waiting.messages), (1, 7));
 
         let leader = cluster.leader().unwrap();
         cluster.set_window(leader, &billing(), 1);
         cluster.run_for(302_000);
-        assert!(cluster.payloads("a").is_empty());
+        assert_eq!(cluster.roles()[0].waiting, 0);
     }
 }
 
@@ -328,7 +329,8 @@ fn a_running_worker_brings_its_consumer_back_after_a_restore_only() {
     assert!(worker.check_in(&mut cluster));
     assert_eq!(cluster.finished_positions(&billing(), 1), [position]);
     cluster.run_for(302_000);
-    assert!(cluster.payloads("a").is_empty());
+    let status = &cluster.roles()[0];
+    assert_eq!(status.evictable_bytes, status.bytes);
 
     cluster.ask(Query::Forget(billing()));
     let check_in = Query::CheckIn(worker.query.clone());

@@ -7,7 +7,7 @@ use rolecast_kept::simulated::Image;
 use rolecast_kept::{Message, Reply, Trouble};
 
 use crate::cluster::{Cluster, Event};
-use crate::script::{PLAIN, consumer, store_query};
+use crate::script::{PLAIN, consumer, purge_query, store_query};
 use crate::sweep;
 
 const BYTES_MAX: u64 = 1 << 20;
@@ -178,6 +178,7 @@ fn a_keeper_that_fetches_the_state_keeps_the_payloads_in_its_tail() {
         cluster.store("busy", &[1; 30_000]);
         cluster.finish(&busy, 1);
     }
+    cluster.ask(purge_query("busy", 0..u64::MAX));
     assert!(cluster.offer(leader, "confirmed", 1_000));
     cluster.network.filter = Some(Box::new(|_, _, kind| kind != "Copies"));
     let index = cluster.status(leader).map(|status| status.commit_index);

@@ -9,6 +9,7 @@
 //! | `script.rs` | steps for tests that follow a script |
 //! | `plain.rs` | a store's life without faults |
 //! | `limits.rs` | tables and roles that fill up, and values that are replaced |
+//! | `history.rs` | finished messages and results: who finds them, and when they are evicted |
 //! | `consumers.rs` | where a consumer starts, what it misses, and workers with different filters |
 //! | `scheduling.rs` | priorities, groups, and attempts that outlive their leader |
 //! | `retries.rs` | how often a message is tried by default |
@@ -35,6 +36,7 @@ mod consumers;
 mod damage;
 mod directed;
 mod formats;
+mod history;
 mod limits;
 mod members;
 mod plain;

@@ -3,7 +3,7 @@
 use rolecast_kept::Message;
 
 use crate::cluster::Cluster;
-use crate::script::{PLAIN, consumer};
+use crate::script::{PLAIN, consumer, purge_query};
 
 const BYTES_MAX: u64 = 1 << 20;
 const SMALL: u64 = 256 << 10;
@@ -24,7 +24,7 @@ fn messages_are_stored_delivered_and_survive_a_power_cut() {
         cluster.start_all();
         // The first leader may be replaced at once.
         cluster.run_for(3_000);
-        assert_eq!(cluster.payloads("a"), ["two", "three"]);
+        assert_eq!(cluster.payloads("a"), ["one", "two", "three"]);
         let rest = cluster.finish(&billing, 2);
         let attempts: Vec<_> = rest
             .iter()
@@ -32,7 +32,7 @@ fn messages_are_stored_delivered_and_survive_a_power_cut() {
             .collect();
         // A worker might still have the message that was running, so that waits for the grace period.
         assert_eq!(attempts, [(3, 1), (2, 2)]);
-        assert_eq!(cluster.roles()[0].messages, 0);
+        assert_eq!(cluster.roles()[0].waiting, 0);
         cluster.await_health();
     }
 }
@@ -53,6 +53,7 @@ fn space_is_reused_while_old_messages_stay() {
         cluster.cut_all_power();
         cluster.start_all();
         assert!(cluster.payloads("old").concat().into_iter().eq(0..250));
+        cluster.ask(purge_query("busy", 0..u64::MAX));
         cluster.await_health();
         cluster.run_for(3_000);
         for node in &cluster.nodes {
@@ -85,7 +86,7 @@ fn consumers_drain_at_the_limit_and_on_a_full_disk() {
             for _ in 0..batches * batch.len() {
                 cluster.finish(&id, 1);
             }
-            assert_eq!(cluster.roles()[0].messages, 0);
+            assert_eq!(cluster.roles()[0].waiting, 0);
             cluster.run_for(2_000);
             cluster.store_all("a", &batch);
         }

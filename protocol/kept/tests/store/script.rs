@@ -190,13 +190,20 @@ impl Cluster {
             return true;
         }
         self.run_for(5_000);
-        self.try_store(name, messages) != Reply::Full
+        matches!(self.try_store(name, messages), Reply::Stored(_, _))
     }
 
     /// Returns the position of the first message.
     #[track_caller]
     pub(crate) fn store_all(&mut self, name: &str, messages: &[Message]) -> u64 {
-        let reply = self.try_store(name, messages);
+        let mut reply = self.try_store(name, messages);
+        // A sender tries again while history makes room, for as long as it would with a full store.
+        for _ in 0..12 {
+            if reply == Reply::Unavailable(Trouble::Busy) {
+                self.run_for(50);
+                reply = self.try_store(name, messages);
+            }
+        }
         if let Reply::Stored(all, _) = &reply
             && let [Stored::At(positions)] = &all[..]
         {
@@ -268,6 +275,7 @@ impl Cluster {
             self.finish(&busy, batch.len());
         }
         self.ask(Query::Forget(busy));
+        self.ask(purge_query("z-churn", 0..u64::MAX));
     }
 
     /// Cuts all power, and waits until the keepers are back.

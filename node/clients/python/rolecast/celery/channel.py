@@ -256,7 +256,10 @@ class Channel(virtual.Channel):
         if (mailbox := self.connection.mailboxes.get(queue)) is not None:
             return mailbox.purge()
         began = time.monotonic()
-        count = self._mesh.kept(self._role("queue", queue)).purge()
+        kept = self._mesh.kept(self._role("queue", queue))
+        # The tasks that have run are still stored, and must not count.
+        kept.purge(finished=True)
+        count = kept.purge()
         try:
             # The chunks of messages that have been sent meanwhile stay.
             self._mesh.kept(self._chunk_role(queue)).purge(older=time.monotonic() - began)

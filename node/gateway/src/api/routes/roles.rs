@@ -369,7 +369,7 @@ const IF_NOBODY: Parameter = query(
 const HISTORY: Parameter = query(
     "history",
     Kind::Flag,
-    "With `keep`: store the message for its whole time to live, even after its consumers have finished it",
+    "With `keep`: store the message for its whole time to live, even if it is finished and the store needs its room",
 );
 /// Which of the holders are meant.
 const PLACE: [Parameter; 6] = [

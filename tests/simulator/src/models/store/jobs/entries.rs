@@ -399,7 +399,7 @@ impl Entries {
         }
         let may_drop_results = matches!(
             change.kind,
-            EntryKind::PurgeFinished | EntryKind::Rewind(..)
+            EntryKind::PurgeFinished | EntryKind::Evict | EntryKind::Rewind(..)
         );
         if view.results.len() < change.before.results.len() && !may_drop_results {
             for position in change.before.results.difference(&view.results) {
