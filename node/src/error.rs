@@ -258,10 +258,12 @@ pub enum ClosedReason {
     /// [`Node::shutdown`](crate::Node::shutdown) was called.
     #[error("the node was shut down")]
     Shutdown,
-    /// The node has stopped before all messages that it had accepted reached their holders, so some may be lost.
+    /// The node has stopped before all messages that it had accepted reached their holders, or before all jobs from [`Submit::later`](crate::Submit::later) had ended, so some may be lost.
     ///
     /// Only [`Node::shutdown`](crate::Node::shutdown) and [`Node::shutdown_within`](crate::Node::shutdown_within) return this.
-    #[error("the node has stopped before its messages reached all their holders")]
+    #[error(
+        "the node has stopped before its messages reached all their holders, or before its jobs had ended"
+    )]
     Unsent,
     /// The last [`Node`](crate::Node) handle was dropped.
     #[error("the last handle of the node was dropped")]

@@ -19,7 +19,6 @@
 //! | `job.rs` | a job that the program has taken, until it ends |
 //! | `reporting.rs` | a worker's task, which reports to the dispatcher |
 //! | `ticket.rs` | a job that is submitted in the background |
-//! | `detached.rs` | jobs whose clients do not wait, and whose workers hold their lifecycle |
 //! | `leases.rs` | a node's kept attempts, and their outcomes until those are stored |
 //! | `announcing.rs` | showing a backlog while the queue has no dispatcher |
 //! | `keyed.rs`, `keyed/` | jobs to which many clients send parts |
@@ -33,7 +32,6 @@ mod attempt;
 mod backlog;
 mod capacity;
 mod crew;
-mod detached;
 mod dispatching;
 mod info;
 mod job;

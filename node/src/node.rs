@@ -297,6 +297,7 @@ impl Node {
     /// It waits up to [`SHUTDOWN_PATIENCE`] until the program has answered the requests that it has taken, and every live peer has acknowledged what was sent.
     /// Beyond that time, it waits for the messages that have not reached their holders' nodes, however slow the holders or the links are.
     /// If those messages stand still for 30 s, it gives them up, and returns [`ClosedReason::Unsent`].
+    /// It also returns that reason if a job from [`Submit::later`](crate::Submit::later) is unfinished, because the job ends with the node.
     /// Then it tells the mesh that it leaves, and closes every link.
     /// Requests that the program has not taken out of its inboxes go to other holders.
     /// Cancel safe: the node stops even if the future is dropped.

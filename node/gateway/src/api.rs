@@ -56,7 +56,6 @@ use crate::http::query::Query;
 use crate::http::rounds::Rounds;
 use crate::http::turns::Turns;
 use crate::jobs::feeds::Feeds;
-use crate::jobs::tickets::Tickets;
 use crate::jobs::{Handoff, Jobs};
 use crate::metrics::rates::Rates;
 use crate::metrics::{Counters, Losses};
@@ -125,7 +124,7 @@ impl<'a> Call<'a> {
     /// What its client would lose if the node left before the call has ended.
     pub(crate) fn stake(&self) -> Option<Stake> {
         match self.route.stake {
-            // A job with `wait` gets a ticket, and the node waits for those anyway.
+            // A job with `wait` is kept, so it needs this node only until it is stored.
             Some(Stake::Work) if self.query.text("wait").is_some() => Some(Stake::Send),
             stake => stake,
         }
@@ -216,9 +215,6 @@ pub(crate) struct Api {
     former: Option<Arc<Api>>,
     pub(crate) jobs: Arc<Jobs>,
     feeds: Feeds,
-    pub(crate) tickets: Arc<Tickets>,
-    /// The node at which the jobs of `tickets` wait.
-    pub(crate) ticket_node: Node,
     /// The gateway's own node, which signs the tokens of visitors.
     issuer: Node,
     rates: Rates,
@@ -254,20 +250,13 @@ impl Api {
     }
 
     /// The resources of an instance with its own node.
-    ///
-    /// Instances without a restriction share the daemon's tickets: any of them can follow one, and a deploy cancels none.
     pub(crate) fn for_tenant(&self, node: Node, tenant: Tenant, former: Option<Arc<Api>>) -> Self {
         let callers = Arc::clone(&self.callers);
-        let is_restricted = tenant.is_restricted;
         let losses = Arc::clone(&self.arrivals.losses);
         let mut api = Api::with_limits(node, losses, callers, None, Some(tenant));
         api.issuer = self.node.clone();
         api.former = former;
         api.lasting = Arc::clone(&self.lasting);
-        if !is_restricted {
-            api.tickets = Arc::clone(&self.tickets);
-            api.ticket_node = self.node.clone();
-        }
         api
     }
 
@@ -279,9 +268,8 @@ impl Api {
         tenant: Option<Tenant>,
     ) -> Self {
         let base_path = public_url.as_ref().map_or("", PublicUrl::path).to_owned();
-        let memory = node.memory().clone();
         let arrivals = Arc::new(Arrivals::new(
-            memory.clone(),
+            node.memory().clone(),
             losses,
             tenant.clone(),
             base_path,
@@ -291,8 +279,6 @@ impl Api {
             claims: Arc::new(Claims::new(node.clone(), Arc::clone(&arrivals))),
             jobs: Arc::new(Jobs::new(node.clone())),
             feeds: Feeds::default(),
-            tickets: Arc::new(Tickets::new(&memory)),
-            ticket_node: node.clone(),
             issuer: node.clone(),
             examiner: Examiner::visiting(&node),
             rates: Rates::default(),
@@ -325,7 +311,7 @@ impl Api {
 
     /// Whether the node is about to leave, and accepts no more jobs.
     pub(crate) fn is_draining(&self) -> bool {
-        self.jobs.is_draining() || self.tickets.is_closed()
+        self.jobs.is_draining()
     }
 
     /// Whether these resources belong to a program with a `may` list.
@@ -382,7 +368,7 @@ impl Api {
         self.claims.surrender().await;
     }
 
-    /// Keeps the backlogs and the outcomes of tickets within their limits.
+    /// Keeps the backlogs within their limits.
     pub(crate) fn prune(&self) {
         let mut hubs = self.hubs();
         hubs.retain(|hub| !hub.is_at_rest());
@@ -401,7 +387,6 @@ impl Api {
             hub.count_losses();
         }
         self.arrivals.requests.prune();
-        self.tickets.prune();
         self.visitors.prune();
         self.feeds.prune();
     }

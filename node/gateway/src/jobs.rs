@@ -9,13 +9,12 @@ mod pollers;
 mod shares;
 mod supervising;
 mod takes;
-pub(crate) mod tickets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -45,7 +44,6 @@ const TAKEN_BYTES: usize = 6 << 10;
 /// How long a worker lasts after its last poll or job. One with an id stands for a single process, and retries wait for it meanwhile.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const PROCESS_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-const NEXT_STEPS_PER_JOB: usize = 4;
 /// The shortest wait for a job, which also applies without `wait`.
 pub(crate) const WAIT_MIN: Duration = Duration::from_millis(200);
 
@@ -82,7 +80,6 @@ pub(crate) struct Jobs {
     earlier: watch::Sender<()>,
     /// Has a receiver for each kept job whose worker can end it through another node. It is set when the node leaves.
     is_detaching: watch::Sender<bool>,
-    unawaited_steps: AtomicUsize,
 }
 
 /// Which worker asks for a job.
@@ -177,7 +174,6 @@ impl Jobs {
             draining: watch::Sender::new(None),
             earlier: watch::Sender::new(()),
             is_detaching: watch::Sender::new(false),
-            unawaited_steps: AtomicUsize::new(0),
             is_abandoned: watch::Sender::new(false),
             unfinished: watch::Sender::new(()),
         }
@@ -218,17 +214,6 @@ impl Jobs {
             is_admitted && open.as_mut().is_some_and(|open| open.insert(queue.clone()))
         });
         is_admitted
-    }
-
-    /// Counts a next step that nobody waits for, beside so many unfinished tickets. Its loss would go unnoticed, so the node takes only as many as it is likely to finish.
-    pub(crate) fn admit_unawaited_step(&self, unfinished: usize) -> bool {
-        let before = self.unawaited_steps.fetch_add(1, Ordering::Relaxed);
-        // Tickets from before the drain do not count, and neither do steps that have ended.
-        before.min(unfinished) < NEXT_STEPS_PER_JOB * self.earlier.receiver_count()
-    }
-
-    pub(crate) fn has_next_steps(&self) -> bool {
-        (self.draining.borrow().as_ref()).is_some_and(|open| !open.is_empty())
     }
 
     /// Waits for the jobs that were taken before the node began to drain; returns whether there were any. Cancel safe.

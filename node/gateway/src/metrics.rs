@@ -108,9 +108,6 @@ pub(crate) struct Gauges<'a> {
     pub(crate) readers: usize,
     /// Requests that wait for a reader's reply.
     pub(crate) requests: usize,
-    /// Tickets of unfinished jobs.
-    pub(crate) tickets: usize,
-    pub(crate) evicted_results: u64,
     pub(crate) losses: &'a Losses,
 }
 
@@ -163,7 +160,6 @@ pub(crate) async fn text(
     let evictions = [
         ("role", roles.load(Ordering::Relaxed)),
         ("filter", filters.load(Ordering::Relaxed)),
-        ("result", gauges.evicted_results),
     ];
     let evictions = evictions.map(|(kind, count)| (vec![("kind", kind.to_owned())], count as f64));
     writer.add("rolecast_http_evictions_total", evictions);
@@ -171,7 +167,6 @@ pub(crate) async fn text(
         ("rolecast_http_connections", gauges.connections),
         ("rolecast_http_readers", gauges.readers),
         ("rolecast_http_requests_waiting", gauges.requests),
-        ("rolecast_http_tickets_waiting", gauges.tickets),
     ] {
         writer.add(name, [(vec![], value as f64)]);
     }
@@ -414,12 +409,11 @@ fn help(name: &str) -> &'static str {
             "The part of rolecast_http_events_skipped_total that connected readers missed because they fell behind."
         }
         "http_evictions_total" => {
-            "Roles and filters of disconnected readers, and results of jobs, that were released early to make room."
+            "Roles and filters of disconnected readers that were released early to make room."
         }
         "http_connections" => "Open HTTP connections.",
         "http_readers" => "Open event streams on which HTTP clients receive messages.",
         "http_requests_waiting" => "Requests that wait for the reply of an HTTP reader.",
-        "http_tickets_waiting" => "Unfinished jobs that have a ticket at this node.",
         "process_cpu_seconds_total" => {
             "CPU time that the process has used, in user and system mode."
         }

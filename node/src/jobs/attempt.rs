@@ -1,6 +1,4 @@
 //! One attempt at one worker: the request that carries it, and the [`Outcome`] that its reply stands for.
-//!
-//! Plain and detached jobs travel this way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +11,7 @@ use tokio::time::Instant;
 
 use super::backlog::{Backlog, Slot};
 use super::capacity::PacketPermit;
-use super::packet::{Address, JobHeader, Retries, WorkerRequest, outcome_in, pack};
+use super::packet::{Address, JobHeader, WorkerRequest, outcome_in, pack};
 use super::timing::Wait;
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
@@ -22,8 +20,6 @@ use crate::{Channel, Headers, HolderChange};
 
 /// A granted worker that does not appear in this node's view within this time has gone.
 const SEEN_WITHIN: Duration = Duration::from_millis(500);
-/// The pause after a worker refuses a detached job, which it does while its node has no capacity for retries.
-const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 /// The copy of a longer payload counts against the node's memory while its attempt runs.
 const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 /// The failure reason of a job that the program dropped.
@@ -38,7 +34,6 @@ pub(super) struct Attempt<'a> {
     pub(super) number: u32,
     pub(super) priority: u8,
     pub(super) restriction: &'a Restriction,
-    pub(super) holder: Holder,
     pub(super) payload: &'a [u8],
     /// The program's headers, which travel as those of the request.
     pub(super) headers: &'a Headers,
@@ -50,20 +45,9 @@ pub(super) struct Attempt<'a> {
     pub(super) waited: Option<Duration>,
 }
 
-/// Who holds a job's lifecycle while the attempt runs.
-pub(super) enum Holder {
-    /// This client, which waits for the result.
-    Client,
-    /// None: the attempt counts as done when the worker has taken it, and is the last one.
-    Nobody,
-    /// As `Nobody`, and the worker is responsible for further attempts.
-    Worker(Box<Retries>),
-}
-
 impl Attempt<'_> {
     /// Sends the job to the worker, and waits for the outcome. Dropped before it resolved, the request is cancelled.
     pub(super) async fn run(&self) -> Outcome {
-        let is_awaited = matches!(self.holder, Holder::Client);
         let _packet = if self.payload.len() > UNCOUNTED_BYTES_MAX {
             Some(Box::pin(self.reserve_packet()).await)
         } else {
@@ -78,23 +62,19 @@ impl Attempt<'_> {
             },
             attempt: self.number,
             priority: self.priority,
-            is_awaited,
             is_granted: self.slot.is_granted,
-            reserves_slot: is_awaited && (!self.slot.is_granted || self.slot.may_be_used_again()),
+            reserves_slot: !self.slot.is_granted || self.slot.may_be_used_again(),
         };
         let mut wait = Wait {
             timing: &self.backlog.waits,
             time: self.waited,
         };
-        let reply = self.request(&self.pack(header)).await;
+        let job = pack(&WorkerRequest::Job(header), self.payload);
+        let reply = self.request(&job).await;
         let outcome = reply.map_or_else(|error| outcome_of(&error), outcome_in);
         wait.time.take_if(|_| matches!(outcome, Outcome::Returned));
-        match outcome {
-            Outcome::Done(_) if header.reserves_slot => self.backlog.reuse(self.slot),
-            Outcome::Returned if matches!(self.holder, Holder::Worker(_)) => {
-                Box::pin(self.core.pause(REFUSED_PAUSE)).await;
-            }
-            _ => {}
+        if header.reserves_slot && matches!(outcome, Outcome::Done(_)) {
+            self.backlog.reuse(self.slot);
         }
         outcome
     }
@@ -113,14 +93,6 @@ impl Attempt<'_> {
     fn begins_within_ms(&self) -> Option<u32> {
         let left = self.begin_by?.saturating_duration_since(Instant::now());
         left.as_millis().try_into().ok()
-    }
-
-    fn pack(&self, header: JobHeader) -> Bytes {
-        let request = match &self.holder {
-            Holder::Client | Holder::Nobody => WorkerRequest::Job(header),
-            Holder::Worker(retries) => WorkerRequest::Detached(header, retries.clone()),
-        };
-        pack(&request, self.payload)
     }
 
     /// Sends one request, which the worker handles in `Crew::receive`.
@@ -154,7 +126,7 @@ fn outcome_of(error: &SendError) -> Outcome {
 }
 
 /// Whether the worker has dropped a request unanswered.
-pub(super) fn is_dropped(error: &SendError) -> bool {
+fn is_dropped(error: &SendError) -> bool {
     matches!(
         error,
         SendError::Refused {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use rolecast_membership::{NodeId, Right, RoleName};
+use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::InboxId;
 use rolecast_queue::{AttemptId, ConsumerId, JobInfo, WorkerId};
 use tokio::sync::{Semaphore, oneshot};
@@ -151,8 +151,14 @@ impl Crew {
         let headers = message.headers().clone();
         let (packet, responder) = message.into_parts();
         let responder = responder?;
-        let (mut request, payload) = unpack(packet)?;
-        self.authorize(from, &mut request)?;
+        let (request, payload) = unpack(packet)?;
+        let is_keepers_request = matches!(
+            request,
+            WorkerRequest::Invite { .. } | WorkerRequest::Cancel(_)
+        );
+        if is_keepers_request && self.core.rights_of(from).is_guest() {
+            return None;
+        }
         let address = request.address();
         let Some(worker) = self.choose(address.worker, now) else {
             responder.hand_back();
@@ -175,29 +181,6 @@ impl Crew {
         Some(())
     }
 
-    /// `None` if a node may not make a request. A guest speaks in no other node's name.
-    fn authorize(&self, from: NodeId, request: &mut WorkerRequest) -> Option<()> {
-        use WorkerRequest::{Adopt, Cancel, Detached, Invite};
-        let is_guest = || self.core.rights_of(from).is_guest();
-        match request {
-            Invite { .. } | Cancel(_) if is_guest() => return None,
-            Adopt { .. } if !self.may_hand_off(from) => {
-                self.core
-                    .log_refusal(from, Right::Hold, self.queue.as_str());
-                return None;
-            }
-            Detached(_, retries) | Adopt { retries, .. } if is_guest() => retries.origin = from,
-            _ => {}
-        }
-        Some(())
-    }
-
-    /// Whether a node may be a worker of this queue. An adopted job takes capacity that all queues of this node share, for as long as its sender says.
-    fn may_hand_off(&self, node: NodeId) -> bool {
-        let workers = super::role(super::WORKER_PREFIX, &self.queue);
-        workers.is_ok_and(|workers| self.core.rights_of(node).hold(&workers))
-    }
-
     /// The worker with this number. For any other, the one that the dispatcher would have chosen.
     fn choose(&self, number: u16, now: Instant) -> Option<Arc<WorkerState>> {
         if let Some(worker) = self
@@ -209,12 +192,6 @@ impl Crew {
             return Some(Arc::clone(worker));
         }
         self.all().into_iter().max_by_key(|worker| worker.rank(now))
-    }
-
-    /// A worker that has not stopped.
-    pub(super) fn any_running(&self) -> Option<Arc<WorkerState>> {
-        let mut workers = self.all().into_iter();
-        workers.find(|worker| !*worker.is_stopped.borrow())
     }
 
     fn running_jobs(&self) -> Vec<JobInfo> {
@@ -265,7 +242,7 @@ impl WorkerState {
                     header,
                     content,
                     from,
-                    client: Client::Single(responder, None),
+                    client: Client::Single(responder),
                 };
                 self.admit(job, now);
             }
@@ -282,22 +259,6 @@ impl WorkerState {
             WorkerRequest::Cancel(id) => {
                 self.core.leases().cancel(&self.queue, id);
                 send_reply(responder, &JobReply::Done);
-            }
-            WorkerRequest::Detached(header, retries) => {
-                self.receive_detached(header, *retries, content, responder, now);
-            }
-            WorkerRequest::Adopt {
-                header,
-                retries,
-                pause_ms,
-            } => {
-                self.adopt(
-                    header,
-                    *retries,
-                    Duration::from_millis(pause_ms),
-                    content,
-                    responder,
-                );
             }
             WorkerRequest::Join(header) => self.join(from, header, content, responder, now),
             WorkerRequest::Chunk(header, name) => {

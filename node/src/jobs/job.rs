@@ -11,13 +11,12 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::attempt::DROPPED;
-use super::detached::Detached;
 use super::keyed::{Assembly, Parts};
 use super::leases::{INTERRUPTED, Lease};
 use super::packet::{HEADER_BYTES_MAX, JobHeader, KeptJob, REASON_BYTES_MAX, reply_of};
 use super::worker::WorkerState;
 use crate::error::ReplyError;
-use crate::node::layer::{Busy, ShutdownGuard, header_getter};
+use crate::node::layer::{Busy, header_getter};
 use crate::runtime::clock::deadline_in;
 use crate::runtime::mutex::Mutex;
 use crate::{Headers, Replying, Responder};
@@ -62,8 +61,6 @@ pub struct Job {
     has_ended: bool,
     /// Whether a typed worker writes its result as JSON.
     pub(crate) wants_json: bool,
-    /// Delays shutdown for a job that no client awaits, since it has no open request to do so.
-    _unfinished: Option<ShutdownGuard>,
     _busy: Busy,
 }
 
@@ -87,7 +84,6 @@ impl Job {
         let reply_to = Arc::new(Mutex::new(Some(reply_to)));
         Job {
             _busy: worker.core.mark_busy(),
-            _unfinished: (!header.is_awaited).then(|| worker.core.delay_shutdown()),
             header,
             content,
             from,
@@ -191,7 +187,7 @@ impl Job {
         let limit = self.worker.core.limits().payload_bytes_max;
         let bytes = result.len();
         let max = limit.saturating_sub(header_bytes);
-        if bytes <= max || !self.header.is_awaited {
+        if bytes <= max {
             return self.end(Outcome::Done(result)).await;
         }
         let reason = format!("its result of {bytes} bytes is too large: {max} are allowed");
@@ -231,8 +227,6 @@ impl Job {
 
     /// Requeues the job for this worker or another one. This does not count against its attempts, but a kept job comes again with a higher number.
     /// The program thereby states that the job may be begun again, even if it has only one attempt; otherwise, [fail](Self::failed) it.
-    ///
-    /// If its client waits only [until it is taken](super::Submit::until_taken) and has asked for no retries, the job has failed.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -313,13 +307,13 @@ impl Job {
     }
 
     fn requeue(mut self, outcome: Outcome) {
-        let is_untracked = matches!(*self.reply_to.lock(), Some(ReplyTo::Untracked));
-        // A job that is untracked or overdue cannot be requeued, and fails when it is dropped.
-        if !is_untracked
-            && self.overdue().is_none()
+        // A job that is overdue cannot be requeued, and fails when it is dropped.
+        if self.overdue().is_none()
             && let Some(reply_to) = self.take_reply_to()
         {
-            self.worker.release_slot(reply_to, outcome);
+            self.worker.release_slot();
+            self.worker.send_outcome(reply_to, outcome);
+            self.worker.changed.notify_one();
         }
     }
 
@@ -360,8 +354,8 @@ impl Job {
         self.has_ended = true;
         let reply_to = self.reply_to.lock().take();
         if reply_to.is_none() {
-            self.worker
-                .release_slot(ReplyTo::Untracked, Outcome::Returned);
+            self.worker.release_slot();
+            self.worker.changed.notify_one();
         }
         reply_to
     }
@@ -382,7 +376,9 @@ impl Job {
                 self.worker.record_outcome(&outcome, reserves_slot);
                 Box::pin(lease.deliver(outcome)).await?;
             }
-            other => Box::pin(deliver(&self.worker, other, outcome, reserves_slot)).await?,
+            keyed @ ReplyTo::Keyed(_) => {
+                Box::pin(deliver(&self.worker, keyed, outcome, reserves_slot)).await?
+            }
         }
         if is_overdue {
             Err(ReplyError::Gone)
@@ -439,9 +435,6 @@ impl Job {
         }
         if let Some(lease) = &self.lease {
             return lease.cancelled().await;
-        }
-        if !self.header.is_awaited {
-            return std::future::pending().await;
         }
         let cancel = match &*self.reply_to.lock() {
             Some(ReplyTo::Client(responder)) => responder.on_cancel(),
@@ -509,10 +502,6 @@ async fn deliver(
             worker.record_outcome(&outcome, reserves_slot);
             lease.deliver(outcome).await
         }
-        other => {
-            deliver_now(worker, other, outcome);
-            Ok(())
-        }
     }
 }
 
@@ -552,16 +541,13 @@ impl WorkerState {
         self.inner.lock().report.running += 1;
     }
 
-    /// Frees the slot of a running job, and requeues the job.
-    fn release_slot(self: &Arc<Self>, job: ReplyTo, outcome: Outcome) {
+    /// Frees the slot of a job whose outcome does not count.
+    fn release_slot(&self) {
         let mut inner = self.inner.lock();
         inner.report.running = inner.report.running.saturating_sub(1);
-        drop(inner);
-        self.send_outcome(job, outcome);
-        self.changed.notify_one();
     }
 
-    /// Hands a job back to its clients, or resubmits it if it is detached.
+    /// Hands a job back to its clients.
     pub(super) fn requeue(self: &Arc<Self>, job: ReplyTo) {
         self.send_outcome(job, Outcome::Returned);
     }
@@ -573,18 +559,12 @@ impl WorkerState {
             ReplyTo::Client(responder) => drop(responder.send_reply(reply_of(&outcome))),
             ReplyTo::Leased(lease) => lease.end(outcome),
             ReplyTo::Keyed(assembly) => self.requeue_keyed(assembly),
-            ReplyTo::Detached(job) => job.end_attempt(self, outcome),
-            ReplyTo::Untracked => {}
         }
     }
 }
 
 /// Where the outcome of a job goes.
 pub(super) enum ReplyTo {
-    /// The client stopped waiting when the program took the job.
-    Untracked,
-    /// The client stopped waiting, and this worker is responsible for retries.
-    Detached(Box<Detached>),
     Client(Responder),
     /// All clients that send parts of the job, or ask for its result.
     Keyed(Arc<Assembly>),

@@ -1,19 +1,16 @@
 //! The messages between client and worker: a short header, followed by the program's bytes.
 
 use bytes::{Buf as _, Bytes};
-use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{
-    AttemptId, BackOff, ConsumerId, FailedWorkers, JobKey, Outcome, RunId, truncate,
-};
+use rolecast_membership::RoleName;
+use rolecast_queue::{AttemptId, ConsumerId, JobKey, Outcome, RunId, truncate};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 use crate::Responder;
 
 /// The longest header, without a failure reason.
 pub(super) const HEADER_BYTES_MAX: usize = 64;
-/// The longest header with [`Retries`] or a [`PartName`].
+/// The longest header with a [`PartName`].
 pub(super) const LONG_HEADER_BYTES_MAX: usize = 512;
 /// A header of up to this length is encoded on the stack.
 const USUAL_HEADER_BYTES_MAX: usize = 224;
@@ -29,14 +26,6 @@ pub(super) enum WorkerRequest {
     Join(Join),
     /// A chunk of a part; its bytes follow. The first chunk of a named part has that name. The answer is a [`ChunkReply`].
     Chunk(ChunkHeader, Option<PartName>),
-    /// As `Job`, from a client that does not wait for the result: the worker is responsible for retries.
-    Detached(JobHeader, Box<Retries>),
-    /// A stopping worker hands off a detached job, which is due after a pause; its payload follows. The answer is a [`JobReply`].
-    Adopt {
-        header: JobHeader,
-        retries: Box<Retries>,
-        pause_ms: u64,
-    },
     /// A client withdraws its parts of a keyed job. The answer is empty.
     Withdraw { submission: u64 },
     /// The leader of a store invites the workers to pull a consumer's messages. The answer is empty.
@@ -51,7 +40,7 @@ impl WorkerRequest {
     /// The worker that a request is for. Any worker of the node takes one that names none.
     pub(super) fn address(&self) -> Address {
         match self {
-            WorkerRequest::Job(header) | WorkerRequest::Detached(header, _) => header.address,
+            WorkerRequest::Job(header) => header.address,
             WorkerRequest::Join(join) => join.address,
             _ => Address::default(),
         }
@@ -87,29 +76,6 @@ pub struct KeptJob {
     pub group: Option<String>,
 }
 
-/// The retry policy and state of a detached job.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Retries {
-    /// The node that submitted the job.
-    pub(super) origin: NodeId,
-    pub(super) attempts: u32,
-    pub(super) back_off: BackOff,
-    pub(super) failed_workers: FailedWorkers,
-    /// What is left of the job's timeout, after which no attempt begins.
-    pub(super) left_ms: u64,
-}
-
-impl Retries {
-    /// A copy whose `left_ms` is the time until `end_by`.
-    pub(super) fn until(&self, end_by: Instant) -> Box<Self> {
-        let left = end_by.saturating_duration_since(Instant::now());
-        Box::new(Retries {
-            left_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
-            ..self.clone()
-        })
-    }
-}
-
 /// Names a part within its job.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct PartName {
@@ -125,8 +91,6 @@ pub(super) struct JobHeader {
     /// The number of the attempt, from 1.
     pub(super) attempt: u32,
     pub(super) priority: u8,
-    /// Whether the client waits for the result, and not only until the job is taken.
-    pub(super) is_awaited: bool,
     /// Whether the dispatcher has granted the worker for this job, and not for an earlier one.
     pub(super) is_granted: bool,
     /// Whether the client may reuse this slot, so that the worker holds it briefly after the job.
@@ -274,7 +238,6 @@ mod tests {
             },
             attempt: u32::MAX,
             priority: u8::MAX,
-            is_awaited: true,
             is_granted: true,
             reserves_slot: true,
         };

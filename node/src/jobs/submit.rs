@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{RoleName, RoleNameError};
-use rolecast_queue::{BackOff, Decision, FailedWorkers, Lifecycle, Outcome, RetryPolicy};
+use rolecast_queue::{BackOff, Decision, Lifecycle, Outcome, RetryPolicy};
 use tokio::time::Instant;
 
-use super::attempt::{Attempt, Holder};
+use super::attempt::Attempt;
 use super::backlog::{Backlog, Paused, Slot};
 use super::capacity::JobPermit;
-use super::packet::{HEADER_BYTES_MAX, LONG_HEADER_BYTES_MAX, Retries};
+use super::packet::HEADER_BYTES_MAX;
 use super::result::{JobError, JobResult};
 use crate::error::NotSent;
 use crate::node::layer::{Core, Draft, header_setters};
@@ -79,7 +79,6 @@ impl Queue {
             timeout: None,
             attempts: None,
             back_off: None,
-            until_taken: false,
         }
     }
 }
@@ -123,7 +122,6 @@ pub struct Submit {
     pub(crate) timeout: Option<Duration>,
     pub(crate) attempts: Option<u32>,
     pub(crate) back_off: Option<Box<BackOff>>,
-    until_taken: bool,
 }
 
 impl Submit {
@@ -181,16 +179,6 @@ impl Submit {
     pub fn back_off(self, pauses: Range<Duration>) -> Self {
         let back_off = Some(Box::new(BackOff::doubling(pauses)));
         Submit { back_off, ..self }
-    }
-
-    /// Resolves as soon as a worker has taken the job, without its result. If that worker dies, the job is lost.
-    ///
-    /// The job is tried once, unless [`attempts`](Self::attempts) or [`back_off`](Self::back_off) is set: then the workers retry it.
-    pub fn until_taken(self) -> Self {
-        Submit {
-            until_taken: true,
-            ..self
-        }
     }
 }
 
@@ -324,16 +312,9 @@ impl Submit {
         let error = loop {
             lifecycle.on_granted(slot.worker);
             report(&lifecycle, None);
-            let result = |payload, lifecycle: &Lifecycle| {
-                JobResult::new(payload, slot.worker.node, lifecycle.attempt())
-            };
             let attempt = self.attempt(backlog, slot, &lifecycle, submitted)?;
             let outcome = attempt.run().await;
             let decision = match outcome {
-                // This client learns no more than that the job is running.
-                Outcome::Done(nothing) if self.until_taken => {
-                    return Ok(result(nothing, &lifecycle));
-                }
                 Outcome::Interrupted { .. } if self.timeout.is_some() => {
                     break JobError::time_out(&mut lifecycle);
                 }
@@ -342,7 +323,11 @@ impl Submit {
             match decision {
                 Decision::Finish(payload) => {
                     report(&lifecycle, None);
-                    return Ok(result(payload, &lifecycle));
+                    return Ok(JobResult::new(
+                        payload,
+                        slot.worker.node,
+                        lifecycle.attempt(),
+                    ));
                 }
                 Decision::GiveUp => break JobError::after_last_attempt(&lifecycle),
                 Decision::Requeue => {}
@@ -383,31 +368,14 @@ impl Submit {
         submitted: Instant,
     ) -> Result<Attempt<'a>, JobError> {
         let end_by = self.end_by(submitted);
-        let core = &self.queue.core;
-        let policy = self.policy();
-        let holder = if self.is_detached() {
-            let retries = Retries {
-                origin: core.id(),
-                attempts: policy.attempts,
-                back_off: policy.back_off,
-                failed_workers: FailedWorkers::default(),
-                left_ms: u64::MAX,
-            };
-            Holder::Worker(retries.until(end_by))
-        } else if self.until_taken {
-            Holder::Nobody
-        } else {
-            Holder::Client
-        };
         Ok(Attempt {
-            core,
+            core: &self.queue.core,
             backlog,
             slot,
             number: lifecycle.attempt(),
             priority: self.priority,
             restriction: lifecycle.restriction(),
             begin_by: self.begin_by(submitted, lifecycle.attempt()),
-            holder,
             payload: &self.payload,
             headers: self.headers.get().map_err(NotSent::from)?,
             end_by: self.timeout.map(|_| end_by),
@@ -421,12 +389,7 @@ impl Submit {
         let name = self.queue.name.as_ref();
         let name = name.map_err(|error| NotSent::from(error.clone()))?;
         self.queue.core.check_sending(name)?;
-        let header_bytes = if self.is_detached() {
-            LONG_HEADER_BYTES_MAX
-        } else {
-            HEADER_BYTES_MAX
-        };
-        let bytes = self.payload.len() + header_bytes;
+        let bytes = self.payload.len() + HEADER_BYTES_MAX;
         self.queue.core.check_payload(bytes)?;
         self.headers.get().map_err(NotSent::from)?;
         Ok(name)
@@ -440,12 +403,6 @@ impl Submit {
 
     fn policy(&self) -> RetryPolicy {
         RetryPolicy::in_memory(self.attempts, self.back_off.as_deref().copied())
-    }
-
-    /// Whether the workers are responsible for retries.
-    fn is_detached(&self) -> bool {
-        let asks_for_retries = self.attempts.is_some() || self.back_off.is_some();
-        self.until_taken && asks_for_retries && self.policy().attempts > 1
     }
 
     /// The time by which a worker must have started an attempt.

@@ -14,7 +14,10 @@ use super::submit::{Submit, closed};
 use crate::runtime::watch;
 
 impl Submit {
-    /// Submits the job without waiting for it; the ticket tracks its progress.
+    /// Submits the job in the background; the ticket tracks its progress, and waits for its result.
+    ///
+    /// The job is in the memory of this process, and ends with its node: [`Node::shutdown`](crate::Node::shutdown) cancels it, and then returns [`ClosedReason::Unsent`](crate::ClosedReason::Unsent).
+    /// [Keep](Self::keep) a job whose result you do not wait for.
     ///
     /// Dropped before it resolved, nothing is submitted.
     ///
@@ -49,6 +52,7 @@ impl Submit {
         // A loop that submits must let the jobs' tasks run.
         tokio::task::coop::consume_budget().await;
         let (sender, ticket) = TicketSender::with_ticket();
+        core.note_job_begun();
         core.spawn(async move {
             let result = {
                 let report = |lifecycle: &_, due| sender.report(lifecycle, due);
@@ -60,6 +64,7 @@ impl Submit {
                 .await
             };
             drop(permit);
+            self.queue.core.note_job_ended();
             sender.end(result);
         });
         Ok(ticket)
@@ -200,8 +205,6 @@ impl Ticket {
     }
 
     /// Where the job is in its lifecycle, and why its last attempt has failed.
-    ///
-    /// The ticket of a job that is submitted [until it is taken](Submit::until_taken) learns nothing after [`JobPhase::Running`].
     #[must_use]
     pub fn job_status(&self) -> JobStatus {
         let progress = self.progress.borrow();

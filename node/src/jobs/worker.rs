@@ -26,12 +26,11 @@ use self::kept::KeptJobs;
 pub(crate) use self::kept::{Invitation, KeptAttempt, PullContext, Puller};
 use self::turns::{Kind, Turns};
 use super::crew::Crew;
-use super::detached::Detached;
 use super::dispatching::dispatcher_channel;
 use super::job::{Content, Job, ReplyTo};
 use super::keyed::Assembly;
 use super::leases::Lease;
-use super::packet::{JobHeader, JobReply, send_reply};
+use super::packet::JobHeader;
 use super::reporting;
 use super::timing::Timing;
 use crate::error::RegisterError;
@@ -79,7 +78,7 @@ pub(super) struct WorkerState {
     /// The waits of kept jobs.
     pub(super) waits: Timing,
     /// Whether the worker has stopped.
-    pub(super) is_stopped: watch::Sender<bool>,
+    is_stopped: watch::Sender<bool>,
     pub(super) inner: Mutex<Inner>,
     pub(super) changed: Changed,
 }
@@ -142,8 +141,7 @@ pub(super) struct ReadyJob {
 
 /// Who has sent a job.
 pub(super) enum Client {
-    /// One client, with the job's lifecycle if this worker is responsible for retries.
-    Single(Responder, Option<Box<Detached>>),
+    Single(Responder),
     Keyed(Arc<Assembly>),
     /// The keepers.
     Leased(Arc<Lease>),
@@ -294,11 +292,6 @@ impl WorkerState {
     /// Makes the [`Job`] that the program takes.
     fn start_job(self: &Arc<Self>, job: ReadyJob, number: u64) -> Job {
         let reply_to = match job.client {
-            Client::Single(responder, detached) if !job.header.is_awaited => {
-                // The job runs even if its client has gone.
-                send_reply(responder, &JobReply::Done);
-                detached.map_or(ReplyTo::Untracked, ReplyTo::Detached)
-            }
             Client::Leased(lease) => {
                 lease.on_taken();
                 ReplyTo::Leased(lease)
@@ -469,7 +462,7 @@ impl ReadyJob {
 impl From<Client> for ReplyTo {
     fn from(client: Client) -> Self {
         match client {
-            Client::Single(responder, _) => ReplyTo::Client(responder),
+            Client::Single(responder) => ReplyTo::Client(responder),
             Client::Keyed(assembly) => ReplyTo::Keyed(assembly),
             Client::Leased(lease) => ReplyTo::Leased(lease),
         }
@@ -478,7 +471,7 @@ impl From<Client> for ReplyTo {
 
 impl Inner {
     /// A job has used up a granted slot, or a reserved one.
-    pub(super) fn on_arrived(&mut self, header: JobHeader, content: &Content) {
+    fn on_arrived(&mut self, header: JobHeader, content: &Content) {
         self.suspects.arrived += u64::from(content.is_suspect);
         if header.is_granted {
             self.report.arrived += 1;

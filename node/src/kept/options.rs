@@ -7,6 +7,9 @@ use rolecast_kept::NAME_BYTES_MAX;
 
 use crate::{KeyedJob, Queue, Submit};
 
+/// The time to live of a job that nobody waits for, unless its submitter sets one.
+pub(super) const UNAWAITED_TIME_TO_LIVE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
 /// How an interface writes the options, for the texts of errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spelling {
@@ -147,6 +150,31 @@ impl KeepOptions {
 }
 
 impl JobOptions {
+    /// Why a job that nobody waits for is refused in a mesh without keepers.
+    pub const NO_KEEPERS: &str = "a job that nobody waits for is stored, but no node keeps messages, as far as this one knows: wait for the job's result, or start the electors with a store, such as `rolecast node --elector 1/1 --store DIR`";
+
+    /// Keeps a job that nobody waits for, because its loss would go unnoticed.
+    ///
+    /// # Errors
+    /// A sentence that names the option that kept jobs lack.
+    pub fn keep_unawaited(&mut self, spelling: Spelling) -> Result<(), String> {
+        if self.keep.time_to_live.is_some() {
+            return Ok(());
+        }
+        if self.key.is_some() {
+            return Err("a job that nobody waits for is kept, and a keyed job cannot be kept: wait for its result".to_owned());
+        }
+        if self.deadline.is_some() {
+            return Err(format!(
+                "a job that nobody waits for is kept, and a kept job has no deadline: replace {} with {}, or wait for the result",
+                spelling.of("deadline"),
+                spelling.of("keep")
+            ));
+        }
+        self.keep.time_to_live = Some(UNAWAITED_TIME_TO_LIVE);
+        Ok(())
+    }
+
     /// Checks the values, and that they go together.
     ///
     /// # Errors

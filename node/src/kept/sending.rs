@@ -11,7 +11,7 @@ use rolecast_membership::{RoleName, RoleNameError};
 use super::batching::{Placed, store};
 use super::client::checked_role;
 use super::consumer::millis;
-use super::options::{JobOptions, KeepOptions, Spelling};
+use super::options::{JobOptions, KeepOptions, Spelling, UNAWAITED_TIME_TO_LIVE};
 use super::{KeptError, KeptReceipt, KeptTicket};
 use crate::error::NotSent;
 use crate::node::layer::{BoxFuture, Core, Draft, header_setters};
@@ -270,6 +270,17 @@ impl Submit {
             },
             deadline: self.deadline,
         }
+    }
+
+    /// Submits a job whose result nobody waits for, and resolves when the keepers have taken it.
+    ///
+    /// It is short for [`keep`](Self::keep) with seven days, followed by [`later`](KeptSubmit::later).
+    /// Dropped before it resolved, the job may or may not be stored.
+    ///
+    /// # Errors
+    /// As for [`KeptSubmit::later`]. The job is refused if it has a [deadline](Self::deadline), or if the mesh has no keepers.
+    pub async fn until_taken(self) -> Result<KeptTicket, KeptError> {
+        self.keep(UNAWAITED_TIME_TO_LIVE).later().await
     }
 }
 

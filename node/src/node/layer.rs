@@ -411,6 +411,15 @@ impl Core {
         self.0.closed_reason()
     }
 
+    /// Counts a job that the node runs in the background. A shutdown before its end is not clean.
+    pub(crate) fn note_job_begun(&self) {
+        self.0.note_job_begun();
+    }
+
+    pub(crate) fn note_job_ended(&self) {
+        self.0.note_job_ended();
+    }
+
     /// Delays the node's shutdown until the guard is dropped or the shutdown times out.
     pub(crate) fn delay_shutdown(&self) -> ShutdownGuard {
         self.0.delay_shutdown()

@@ -20,8 +20,6 @@ pub enum Share {
     Jobs,
     /// The attempts that this node has sent, and the jobs that the gateway's workers have taken.
     Running,
-    /// The outcomes of tickets.
-    Results,
     /// The bodies of the gateway's calls.
     Payloads,
     /// The open calls of the client protocol, with their unread frames.
@@ -77,10 +75,9 @@ struct Limit {
 
 impl Share {
     /// All shares, in the order of their declaration.
-    pub const ALL: [Share; 11] = [
+    pub const ALL: [Share; 10] = [
         Share::Jobs,
         Share::Running,
-        Share::Results,
         Share::Payloads,
         Share::Calls,
         Share::Posts,
@@ -97,7 +94,6 @@ impl Share {
         match self {
             Share::Jobs => "jobs",
             Share::Running => "running",
-            Share::Results => "results",
             Share::Payloads => "payloads",
             Share::Calls => "calls",
             Share::Posts => "posts",
@@ -115,7 +111,6 @@ impl Share {
         match self {
             Share::Jobs => "jobs that wait for a worker",
             Share::Running => "jobs that workers have taken",
-            Share::Results => "results of jobs",
             Share::Payloads => "payloads that wait to be sent",
             Share::Calls => "open calls of clients",
             Share::Posts => "calls of clients without WebSocket",
@@ -134,8 +129,8 @@ impl Share {
             Share::Jobs => (1 << 30) / 15 * 16,
             // With their reserve, these have 1 GiB.
             Share::Running | Share::Payloads | Share::Calls => 896 << 20,
-            // Results and large payloads use half of this.
-            Share::Results | Share::Events | Share::Large => 512 << 20,
+            // Large payloads use half of this.
+            Share::Events | Share::Large => 512 << 20,
             Share::Posts => 256 << 20,
             // Each of their parts has a limit of its own.
             Share::Clients | Share::Mesh | Share::Store => usize::MAX / 2,

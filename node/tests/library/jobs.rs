@@ -134,14 +134,13 @@ async fn every_attempt_of_every_kind_of_job_has_its_headers() {
             .headers(&headers)
             .back_off(pause..pause);
         let keyed = queue.job("monday").headers(&headers).back_off(pause..pause);
-        for kind in ["awaited", "ticket", "detached", "keyed"] {
+        for kind in ["awaited", "ticket", "keyed"] {
             let submit = submit.clone().header("Kind", kind);
             let keyed = keyed.clone();
             let client = tokio::spawn(async move {
                 match kind {
                     "awaited" => submit.await,
                     "ticket" => submit.later().await?.result().await,
-                    "detached" => submit.until_taken().await,
                     _ => keyed.header("Kind", kind).submit_all(|| ["a part"]).await,
                 }
             });
@@ -179,27 +178,6 @@ async fn every_attempt_of_every_kind_of_job_has_its_headers() {
             (job.header("kind"), job.headers().len()),
             (Some("typed"), 3)
         );
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_retry_that_a_stopping_worker_passes_on_keeps_its_headers() {
-    within(async {
-        let mesh = mesh(3).await;
-        let mut first = mesh[0].worker("resize").await.expect("it is free");
-        let pause = Duration::from_millis(300);
-        let photo = mesh[2].queue("resize").submit("a photo").until_taken();
-        let photo = photo.back_off(pause..pause).header("tenant", "acme");
-        tokio::spawn(photo.into_future());
-        let job = first.next().await.expect("the node is up");
-        let mut second = mesh[1].worker("resize").await.expect("it is free");
-        let workers = mesh[0].channel("rolecast:worker:resize");
-        workers.wait_for_holders(2).await.expect("the node is up");
-        first.stop();
-        job.failed("not here").await.expect("the node is up");
-        let job = second.next().await.expect("the node is up");
-        assert_eq!((job.attempt(), job.header("tenant")), (2, Some("acme")));
     })
     .await;
 }

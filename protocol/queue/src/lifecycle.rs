@@ -5,7 +5,6 @@
 //! | kind | holder |
 //! | --- | --- |
 //! | plain | its client |
-//! | detached | the worker that has its current attempt |
 //! | keyed | each of its clients |
 //! | kept | the keepers' log, from which the leader [resumes](Lifecycle::resume) it for each decision |
 //!

@@ -313,7 +313,7 @@ async fn serve(
         }
         if let jobs @ 1.. = drain.begin() {
             output.note(format_args!(
-                "waiting for {} of HTTP workers and tickets",
+                "waiting for {} of HTTP workers",
                 number_of(jobs, "job")
             ));
         }

@@ -11,7 +11,8 @@ use std::time::Duration;
 use clap::Args;
 use rolecast::internal::{JobOptions, KeepOptions, KeptSubmitExt as _, Spelling};
 use rolecast::{
-    Bytes, ElectorInfo, ElectorState, JobError, JobPhase, JobResult, KeyedJob, Limits, Node, Submit,
+    Bytes, ElectorInfo, ElectorState, JobError, JobPhase, JobResult, KeptError, KeyedJob, Limits,
+    Node, Submit,
 };
 use rolecast_gateway::describe::add_payload;
 use rolecast_usage::units::parse_back_off;
@@ -56,16 +57,16 @@ pub(crate) struct SubmitArgs {
     /// Give up if no worker has started the job within this time. Retries may start later
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     deadline: Option<Duration>,
-    /// Give up after this long, even if the job is running. With --keep, only this command gives up, with exit code 75, and the job continues. With --keep and --no-wait, the job becomes a dead letter after this long
+    /// Give up after this long, even if the job is running. With --keep, only this command gives up, with exit code 75, and the job continues. With --no-wait, the job becomes a dead letter after this long
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
-    /// Maximum number of attempts if workers fail or die. With 1, the job runs at most once [default: 3, or 1 with --no-wait and without --keep]
+    /// Maximum number of attempts if workers fail or die. With 1, the job runs at most once [default: 3]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
-    /// The pause between attempts, such as 1s..10m. It doubles from FIRST to LONGEST, with jitter [default: 100ms, growing fourfold up to 1m; with --keep, the back-off of the queue's consumer]
+    /// The pause between attempts, such as 1s..10m. It doubles from FIRST to LONGEST, with jitter [default: 100ms, growing fourfold up to 1m; with --keep or --no-wait, the back-off of the queue's consumer]
     #[arg(long, value_name = "FIRST..LONGEST", value_parser = parse_back_off)]
     back_off: Option<Range<Duration>>,
-    /// Exit once a worker has taken the job, without the result. The job is lost if that worker dies, and is retried only with --attempts or --back-off. With --keep, exit once the job is on disk, and print a ticket for `rolecast result`
+    /// Exit once the job is on disk, and print a ticket for `rolecast result`. Without --keep, the job is kept for 7 days
     #[arg(long, conflicts_with = "job")]
     no_wait: bool,
     /// Send the payload as one part of the job with this key. All parts go to the same worker
@@ -97,10 +98,14 @@ pub(crate) struct SubmitArgs {
 /// Submits a job, and shows its result.
 pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
     let headers = args.headers.parse()?;
-    if args.kept.keep.is_some() {
+    let mut options = args.options();
+    if args.no_wait {
+        let kept = options.keep_unawaited(Spelling::Command);
+        kept.map_err(Failure::usage)?;
+    }
+    if options.keep.time_to_live.is_some() {
         one_role(&args.queue).map_err(Failure::usage)?;
     }
-    let options = args.options();
     options.check(Spelling::Command).map_err(Failure::usage)?;
     if args.free_id {
         let checked = options.keep.check_free_id(Spelling::Command);
@@ -120,10 +125,10 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
                 Some(_) => Bytes::new(),
                 None => source.read_job(&args).await?,
             };
-            if let Some(time_to_live) = args.kept.keep {
+            if let Some(time_to_live) = options.keep.time_to_live {
                 tokio::select! {
                     biased;
-                    found = find_keepers(node, &seeds, args.wait) => found.map_err(not_stored)?,
+                    found = find_keepers(node, &seeds, args.wait) => found.map_err(|failure| args.without_keepers(failure))?,
                     () = interrupt.wait() => return Err(not_begun()),
                 }
                 let job = options.apply_to(node.queue(&args.queue).submit(job).headers(&headers));
@@ -153,11 +158,6 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
                 return show(&args, result, output);
             }
             let submit = options.apply_to(queue.submit(job).headers(&headers));
-            let submit = if args.no_wait {
-                submit.until_taken()
-            } else {
-                submit
-            };
             let result = await_result(submit, node, &args.queue, interrupt, output).await;
             show(&args, result, output)
         },
@@ -165,6 +165,18 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
 }
 
 impl SubmitArgs {
+    /// Explains a failed search for the keepers, which surprises a user who has not passed --keep.
+    fn without_keepers(&self, failure: Failure) -> Failure {
+        not_stored(match failure {
+            Failure::Failed(why)
+                if self.kept.keep.is_none() && why == KeptError::NoKeepers.to_string() =>
+            {
+                Failure::failed(JobOptions::NO_KEEPERS)
+            }
+            other => other,
+        })
+    }
+
     fn options(&self) -> JobOptions {
         JobOptions {
             priority: self.priority,
@@ -330,22 +342,17 @@ fn show(
                 "event": "result", "queue": args.queue, "worker": result.worker.to_hex(),
                 "attempts": result.attempts,
             });
-            if !args.no_wait {
-                add_payload(&mut object, &result.payload);
-            }
+            add_payload(&mut object, &result.payload);
             output.object(&object)
         }
         Ok(result) => {
-            if !args.no_wait {
-                if output.is_terminal() {
-                    output.line(human::payload(&result.payload))?;
-                } else {
-                    output.bytes(&result.payload)?;
-                }
+            if output.is_terminal() {
+                output.line(human::payload(&result.payload))?;
+            } else {
+                output.bytes(&result.payload)?;
             }
-            let end = if args.no_wait { "taken by" } else { "done by" };
             output.note(format_args!(
-                "{DIM}{end}{DIM:#} {NAME}{}{NAME:#}",
+                "{DIM}done by{DIM:#} {NAME}{}{NAME:#}",
                 result.worker
             ));
             Ok(())
@@ -378,10 +385,8 @@ const EXAMPLES: &str = "Examples:
   rolecast submit resize --text 'job 17' --attempts 5 --back-off 1s..10m
   # Add a header, which the worker's command gets in ROLECAST_HEADER_TENANT
   rolecast submit resize photo.jpg --header tenant=acme
-  # Exit once a worker has the job, and leave the retries to the workers
-  rolecast submit mail letter.txt --no-wait --attempts 5
-  # Store the job on disk, and print a ticket for `rolecast result`
-  rolecast submit resize photo.jpg --keep 1d --no-wait
+  # Store the job on disk for 7 days, and print a ticket for `rolecast result`
+  rolecast submit mail letter.txt --no-wait
   # Run the jobs of each customer in order, and different customers side by side
   rolecast submit bill invoice.json --keep 7d --group customer-17 --no-wait
   # Send a reminder in an hour, in place of the one that is scheduled

@@ -23,7 +23,7 @@ use crate::terminal::style::{DIM, NAME};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ResultArgs {
-    /// The ticket printed by `rolecast submit --keep DURATION --no-wait`, such as resize@17-mxk2c9a1
+    /// The ticket printed by `rolecast submit --no-wait`, such as resize@17-mxk2c9a1
     #[arg(value_parser = parse_ticket)]
     ticket: String,
     /// Exit immediately with code 75 if the job is not finished
@@ -255,7 +255,7 @@ const TOLD_AFTER: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "Examples:
   # Submit a job, and wait for its result later
-  ticket=$(rolecast submit resize photo.jpg --keep 1d --no-wait)
+  ticket=$(rolecast submit resize photo.jpg --no-wait)
   rolecast result \"$ticket\" > small.jpg
   # Print the result if the job is done, or exit with code 75
   rolecast result resize@17 --no-wait

@@ -269,8 +269,7 @@ fn history_is_read_by_position_or_key_and_purged() {
 #[test]
 fn a_kept_job_outlives_its_client_and_its_result_is_fetched_by_ticket() {
     let store = Store::new();
-    let [first, repeat] =
-        [(); 2].map(|()| store.ok("submit upper --keep 1h --no-wait --id 17", "shoes"));
+    let [first, repeat] = [(); 2].map(|()| store.ok("submit upper --no-wait --id 17", "shoes"));
     assert_eq!(first.stdout, repeat.stdout);
     assert!(!repeat.stderr.contains("stored before"), "{repeat:?}");
     let ticket = first.stdout;

@@ -143,11 +143,17 @@ fn commands_do_jobs() {
     assert_eq!(nobody.code, Some(1));
     assert!(nobody.stderr.contains("rolecast work shuot"), "{nobody:?}");
 
-    // It has answered for the worker before it ends.
-    let taken = submit(&["shout", "letter.txt", "--no-wait"]);
-    assert_eq!((taken.code, taken.stdout.as_str()), (Some(0), ""));
-    shout.signal(Signal::SIGINT);
-    assert_eq!(shout.event("job")["result_bytes"], 8);
+    let unawaited = submit(&["shout", "letter.txt", "--no-wait"]);
+    assert_eq!((unawaited.code, unawaited.stdout.as_str()), (Some(1), ""));
+    for words in ["nobody waits for", "--store"] {
+        assert!(unawaited.stderr.contains(words), "{unawaited:?}");
+    }
+    let hurried = submit(&["shout", "letter.txt", "--no-wait", "--deadline", "1s"]);
+    assert_eq!(hurried.code, Some(2));
+    assert!(
+        hurried.stderr.contains("--deadline with --keep"),
+        "{hurried:?}"
+    );
 }
 
 #[test]

@@ -61,21 +61,12 @@ impl Api {
     /// Refuses a request whose path has the id of something that belongs to a name beyond its client's rights.
     pub(super) fn authorize_id(&self, call: &Call<'_>) -> Result<(), Problem> {
         // The handler refuses an id that is no number.
-        let number = || call.names[0].parse().ok();
-        match (call.route.need, call.client) {
-            (Need::Holding(held), client) => {
-                number().map_or(Ok(()), |number| self.require_holder(client, held, number))
-            }
-            (Need::Ticket(right), Client::Limited(token)) => {
-                match number().and_then(|number| self.tickets.queue_of(number)) {
-                    Some(queue) if !token.rights.allow(Right::Send, queue.as_str()) => {
-                        token.require(right, queue.as_str())
-                    }
-                    _ => Ok(()),
-                }
-            }
-            _ => Ok(()),
+        if let Need::Holding(held) = call.route.need
+            && let Ok(number) = call.names[0].parse()
+        {
+            return self.require_holder(call.client, held, number);
         }
+        Ok(())
     }
 
     /// Refuses a client that may not hold the queue or the role of an id. An id that this node does not know passes.
@@ -180,7 +171,7 @@ impl Token {
             Need::Right(right) => (right, &*call.names[0]),
             Need::Ticket(right) => match call.names[0].rsplit_once('@') {
                 Some((queue, _)) => (right, queue),
-                // A ticket of this node names no queue, so `authorize_id` looks that up.
+                // The handler refuses a ticket that names no queue.
                 None => return Ok(()),
             },
             Need::Operator => {

@@ -2,7 +2,7 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `storing.rs` | `keep=` for messages and jobs, and the tickets of kept jobs |
+//! | `storing.rs` | `keep=` for messages and jobs, and the tickets of jobs |
 //! | `consumers.rs` | `take?as=` |
 //! | `listing.rs` | the lists of a queue's jobs |
 //! | `resources.rs` | `/v1/kept` |

@@ -184,7 +184,7 @@ fn value_of(parameter: &Parameter) -> Value {
     });
     if let Some(example) = parameter.example {
         object["example"] = match (parameter.kind, example.parse::<u64>()) {
-            (Kind::Integer(..) | Kind::Ticket, Ok(number)) => number.into(),
+            (Kind::Integer(..), Ok(number)) => number.into(),
             (Kind::Conditions, _) => [example].into(),
             _ => example.into(),
         };
@@ -208,10 +208,6 @@ fn schema(kind: Kind) -> Value {
         Kind::Choice(values) => json!({ "type": "string", "enum": values }),
         Kind::Conditions => list(Kind::Pattern("^[^=]+=")),
         Kind::Texts => list(Kind::Text),
-        Kind::Ticket => {
-            let kept = Kind::Pattern(r"^[^\s\u0000-\u001f\u007f-\u009f*]{1,108}@[0-9]{1,18}$");
-            json!({ "anyOf": [schema(Kind::NUMBER), schema(kept)] })
-        }
     }
 }
 

@@ -60,7 +60,7 @@ pub(crate) enum Need {
     Right(Right),
     /// The right to hold the queue or the role of what the id in its path stands for.
     Holding(Held),
-    /// This right to the queue of a ticket's job. A ticket of this node is its submitter's, so the right to send will do too.
+    /// This right to the queue of a ticket's job.
     Ticket(Right),
     /// A right to a queue that only the handler finds out, and checks.
     InHandler,
@@ -125,7 +125,6 @@ pub(super) enum Kind {
     Conditions,
     /// Any number of texts, each `NAME=VALUE` or empty.
     Texts,
-    Ticket,
 }
 
 impl Kind {

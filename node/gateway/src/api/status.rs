@@ -107,8 +107,6 @@ impl Api {
             connections: self.clients.count(),
             readers: hubs.iter().map(|hub| hub.readers()).sum(),
             requests: self.arrivals.requests.count(),
-            tickets: self.tickets.unfinished(),
-            evicted_results: self.tickets.evicted(),
             losses: &self.arrivals.losses,
         };
         let programs = self.programs.all().await.unwrap_or_default();

@@ -140,12 +140,13 @@ pub(crate) struct ListedJobs {
 /// A job that has not ended.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Ticket {
-    pub(crate) ticket: TicketId,
+    /// The job's ticket, which works at every node.
+    pub(crate) ticket: String,
     #[schemars(extend("enum" = ["waiting", "running"]))]
     pub(crate) state: &'static str,
     #[serde(flatten)]
     pub(crate) progress: Option<Progress>,
-    /// For a kept job: whether a job with the same id was already stored.
+    /// In the response to a submission: whether a job with the same id was already stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) duplicate: Option<bool>,
     /// Present if storing its id made the keepers forget an older id of the role before its 24 hours were over. Sending that older message again would store it twice.
@@ -154,14 +155,6 @@ pub(crate) struct Ticket {
     /// With `replace` or `reschedule`: how many stored jobs it has replaced, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) replaced: Option<u64>,
-}
-
-/// A number that only one node knows, or the ticket of a kept job, which all nodes know.
-#[derive(Debug, Serialize, JsonSchema)]
-#[serde(untagged)]
-pub(crate) enum TicketId {
-    Local(u64),
-    Kept(String),
 }
 
 /// The result of a job.
@@ -296,10 +289,10 @@ impl ListedJob {
 
 impl Ticket {
     /// Its `state` tells only a job that runs from all others.
-    pub(crate) fn new(ticket: TicketId, status: Option<&JobStatus>) -> Self {
+    pub(crate) fn new(ticket: &str, status: Option<&JobStatus>) -> Self {
         let is_running = status.is_some_and(|status| status.phase == JobPhase::Running);
         Ticket {
-            ticket,
+            ticket: ticket.to_owned(),
             state: if is_running { "running" } else { "waiting" },
             progress: status.map(Progress::from),
             duplicate: None,

@@ -71,8 +71,9 @@ fn remedy_for(share: Option<Share>) -> &'static str {
         Some(Share::Store) => {
             "Let the consumers in `rolecast kept` catch up, or raise `memory-max` on all keepers."
         }
-        Some(Share::Results | Share::Payloads | Share::Calls | Share::Posts | Share::Clients)
-        | None => "Spread the clients over more nodes, or raise the node's `memory-max`.",
+        Some(Share::Payloads | Share::Calls | Share::Posts | Share::Clients) | None => {
+            "Spread the clients over more nodes, or raise the node's `memory-max`."
+        }
     }
 }
 

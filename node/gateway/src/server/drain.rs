@@ -45,16 +45,11 @@ impl Drain {
         pending().await
     }
 
-    /// Stops accepting jobs; returns how many have a ticket or, without any, are held by workers.
-    ///
-    /// Workers get further jobs only while there are tickets, whose jobs would end with the node.
+    /// Stops accepting jobs; returns how many the workers have.
     #[must_use]
     pub fn begin(&self) -> usize {
         self.api.announce_stop();
-        match self.api.tickets.close() {
-            0 => self.stop_workers(),
-            tickets => tickets,
-        }
+        self.stop_workers()
     }
 
     /// Hands out no more jobs; returns how many the workers have.
@@ -62,18 +57,12 @@ impl Drain {
         self.apis().map(|api| api.begin_drain()).sum()
     }
 
-    /// Resolves when the clients that can move have moved, the jobs of tickets have ended or stalled, the workers have no job, the owners of unique roles know of their loss, and the nodes of instances have left. Cancel safe.
+    /// Resolves when the clients that can move have moved, the workers have no job, the owners of unique roles know of their loss, and the nodes of instances have left. Cancel safe.
     pub async fn finished(&self) {
         let (has_moved, had_jobs) = join(self.api.clients_moved(), self.jobs_ended()).await;
         let apis = Vec::from_iter(self.apis());
         let surrendered = join_all(apis.iter().map(|api| api.surrender_claims()));
         join(surrendered, self.api.jobs.detach()).await;
-        if let jobs @ 1.. = self.api.tickets.unfinished() {
-            tracing::warn!(
-                jobs,
-                "the node stops, and cancels the unfinished jobs of its tickets"
-            );
-        }
         self.api.movers.dismiss();
         if had_jobs || has_moved {
             sleep(FLUSH_DELAY).await;
@@ -99,17 +88,12 @@ impl Drain {
         }
     }
 
-    /// Waits for the jobs that would be lost with the node, and returns whether there were any.
+    /// Waits for the jobs that the workers have, and returns whether there were any.
     async fn jobs_ended(&self) -> bool {
-        let mut had_jobs = self.api.tickets.unfinished() > 0;
-        self.api.tickets.drain().await;
+        let mut had_jobs = false;
         self.stop_workers();
         for api in self.apis() {
             had_jobs |= api.jobs.earlier_jobs_ended().await;
-        }
-        // The jobs that have just ended may have submitted next steps with tickets of their own.
-        if self.apis().any(|api| api.jobs.has_next_steps()) {
-            self.api.tickets.drain().await;
         }
         for api in self.apis() {
             api.jobs.drained().await;

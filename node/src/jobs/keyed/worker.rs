@@ -115,7 +115,6 @@ impl WorkerState {
                 address: header.address,
                 attempt: header.failures.saturating_add(1),
                 priority: header.priority,
-                is_awaited: true,
                 is_granted: true,
                 reserves_slot: false,
             };

@@ -361,7 +361,6 @@ impl Puller {
                 address: Address::default(),
                 attempt: own.terms.attempt.number,
                 priority: own.priority,
-                is_awaited: true,
                 is_granted: false,
                 reserves_slot: false,
             },

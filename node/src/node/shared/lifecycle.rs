@@ -39,7 +39,9 @@ pub(super) struct Lifecycle {
     /// Why the node accepts no more work.
     closing: OnceLock<ClosedReason>,
     closed: watch::Sender<bool>,
-    /// Whether the shutdown has given up messages that had not reached their holders.
+    /// How many jobs that the program has submitted in the background are unfinished.
+    unfinished_jobs: AtomicUsize,
+    /// Whether the shutdown has given up such jobs, or messages that had not reached their holders.
     has_unsent: AtomicBool,
     /// How often the driver has looked at the shutdown, for a thread that blocks until its end.
     steps: Mutex<u64>,
@@ -49,6 +51,10 @@ pub(super) struct Lifecycle {
 impl Shared {
     /// Accepts no more work, and drops the queued work, which fails its operations.
     pub(crate) fn refuse_all(&self, reason: ClosedReason) {
+        // The jobs are counted before the closing node ends them.
+        if self.lifecycle.unfinished_jobs.load(Ordering::Acquire) > 0 {
+            self.note_unsent();
+        }
         // The reason is set first, so that a caller that finds the queue closed finds the reason too.
         let _ = self.lifecycle.closing.set(reason);
         let mut queue = self.queue.lock();
@@ -93,11 +99,19 @@ impl Shared {
         }
     }
 
+    pub(crate) fn note_job_begun(&self) {
+        (self.lifecycle.unfinished_jobs).fetch_add(1, Ordering::AcqRel);
+    }
+
+    pub(crate) fn note_job_ended(&self) {
+        (self.lifecycle.unfinished_jobs).fetch_sub(1, Ordering::AcqRel);
+    }
+
     pub(crate) fn note_unsent(&self) {
         self.lifecycle.has_unsent.store(true, Ordering::Release);
     }
 
-    /// Whether the shutdown has given up messages that had not reached their holders.
+    /// Whether the shutdown has given up unfinished jobs, or messages that had not reached their holders.
     pub(crate) fn has_unsent(&self) -> bool {
         self.lifecycle.has_unsent.load(Ordering::Acquire)
     }

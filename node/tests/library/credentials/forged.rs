@@ -1,7 +1,7 @@
 //! Guests that write their own requests to electors, dispatchers and workers.
 
 use rolecast::{MeshSecret, Node, Ownership};
-use rolecast_queue::{BackOff, DispatchQuery, FailedWorkers, ReportDetails, WorkerReport};
+use rolecast_queue::{DispatchQuery, ReportDetails, WorkerReport};
 use rolecast_quorum::{
     LeaseLength, Listen, ListenerId, Query, QueryReply, Reading, Report, Request, Since, Slot,
 };
@@ -127,7 +127,7 @@ async fn a_guest_reports_only_its_own_progress_in_roles_that_it_may_hold() {
 }
 
 #[tokio::test]
-async fn only_a_guest_that_may_work_on_a_queue_reports_or_hands_jobs_off() {
+async fn only_a_guest_that_may_work_on_a_queue_reports_to_its_dispatcher() {
     within(async {
         let secret = MeshSecret::generate();
         let node = builder(&secret).start().await.unwrap();
@@ -137,28 +137,13 @@ async fn only_a_guest_that_may_work_on_a_queue_reports_or_hands_jobs_off() {
 
         let report = DispatchQuery::Report(WorkerReport::default(), ReportDetails::default());
         let report = postcard::to_stdvec(&report).unwrap();
-        // `WorkerRequest::Adopt`, for a job that is due in a day.
-        let day_ms = 86_400_000_u64;
-        let address = (0_u16, false, false, None::<u32>);
-        let header = (address, 2_u32, 0_u8, false, false, false);
-        let failed_workers = FailedWorkers::default();
-        let retries = (
-            guest.id(),
-            3_u32,
-            BackOff::DEFAULT,
-            failed_workers,
-            2 * day_ms,
-        );
-        let adopt = postcard::to_stdvec(&(4_u8, header, retries, day_ms)).unwrap();
 
         for (queue, is_answered) in [("mail", true), ("orders", false)] {
             let _worker = node.worker(queue).await.unwrap();
-            for (receiver, request) in [("dispatcher", &report), ("worker", &adopt)] {
-                let channel = guest.channel(format!("rolecast:{receiver}:{queue}"));
-                channel.wait_for_holders(1).await.unwrap();
-                let reply = channel.request(request.clone()).await;
-                assert_eq!(reply.is_ok(), is_answered, "the {receiver} of {queue}");
-            }
+            let channel = guest.channel(format!("rolecast:dispatcher:{queue}"));
+            channel.wait_for_holders(1).await.unwrap();
+            let reply = channel.request(report.clone()).await;
+            assert_eq!(reply.is_ok(), is_answered, "{queue}");
         }
     })
     .await;

@@ -49,8 +49,6 @@ struct Options {
     attempts: u32,
     longest_pause: Duration,
     limit: Limit,
-    /// Whether the client waits only until a worker has taken the job.
-    is_detached: bool,
 }
 
 /// What ends a job early, and how long after its submission.
@@ -114,11 +112,6 @@ pub(super) async fn run(sim: Sim) {
         keyed::submit(lan),
         lan.inject_fault(&[Moment::JobTaken, Moment::JobReturned]),
     );
-    // The workers may still be retrying detached jobs.
-    let give_up_at = sim.now() + secs(10);
-    while sim.now() < give_up_at && !model::have_all_ended(&world) {
-        sleep(millis(500)).await;
-    }
     sleep(millis(100)).await;
     model::check(&world);
 }
@@ -141,10 +134,9 @@ impl World {
     fn draw_options(&self, has_limit: bool) -> Options {
         let sim = &self.lan.sim;
         let time = millis(1) + self.lan.time_up_to(millis(sim.choose(&[100, 1_000])));
-        let is_detached = sim.one_in(5);
         Options {
             priority: sim.choose(&[0, 0, 1, 200]),
-            attempts: 1 + u32::from(is_detached) + sim.below(4) as u32,
+            attempts: 1 + sim.below(4) as u32,
             longest_pause: millis(sim.choose(&[200, 900])),
             limit: if has_limit {
                 sim.choose(&[
@@ -155,7 +147,6 @@ impl World {
             } else {
                 Limit::None
             },
-            is_detached,
         }
     }
 
@@ -170,16 +161,13 @@ impl World {
             result: None,
             answered_at: NEVER,
         });
-        let mut job = self.lan.nodes[client]
+        let job = self.lan.nodes[client]
             .queue(QUEUE)
             .submit(index.to_string())
             .header("index", index.to_string())
             .priority(options.priority)
             .attempts(options.attempts)
             .back_off(FIRST_PAUSE..options.longest_pause);
-        if options.is_detached {
-            job = job.until_taken();
-        }
         let result = match options.limit {
             Limit::None => job.await,
             Limit::Deadline(time) => job.deadline(time).await,

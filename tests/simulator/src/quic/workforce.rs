@@ -43,8 +43,6 @@ enum Kind {
     Plain,
     /// It fails once.
     Flaky,
-    /// The job fails once, and its client does not wait for the result.
-    Detached,
     Rejected,
     /// It exceeds the time limit once.
     Slow,
@@ -52,10 +50,9 @@ enum Kind {
     Impatient,
 }
 
-const KINDS: [Kind; 6] = [
+const KINDS: [Kind; 5] = [
     Kind::Plain,
     Kind::Flaky,
-    Kind::Detached,
     Kind::Rejected,
     Kind::Slow,
     Kind::Impatient,
@@ -233,9 +230,7 @@ impl Workforce {
                 ..
             } = &mut state.jobs[number];
             *due = None;
-            // A worker that is cut off while it takes a detached job retries it, and so does the job's client.
-            let is_repeated =
-                *kind != Kind::Detached && runs.iter().any(|run| run.attempt == attempt);
+            let is_repeated = runs.iter().any(|run| run.attempt == attempt);
             if attempt > ATTEMPTS || *has_not_run || is_repeated {
                 self.complain(
                     id,
@@ -254,7 +249,7 @@ impl Workforce {
         };
         match kind {
             _ if slot == BROKEN => return Err("the disk is full"),
-            Kind::Flaky | Kind::Detached if is_first => return Err("the database is down"),
+            Kind::Flaky if is_first => return Err("the database is down"),
             Kind::Rejected => return Err(REJECTED),
             Kind::Slow if is_first => {
                 job.cancelled().await;
@@ -322,7 +317,6 @@ impl Workforce {
         let job = member.node.queue(QUEUE).submit(number.to_string());
         let job = job.attempts(ATTEMPTS).back_off(BACK_OFF..4 * BACK_OFF);
         let job = match kind {
-            Kind::Detached => job.until_taken(),
             Kind::Impatient => job.timeout(Duration::from_millis(number as u64 * 53 % 500 + 1)),
             _ => job,
         };
@@ -503,7 +497,6 @@ impl State {
     fn is_true(&mut self, number: usize, end: &Result<JobResult, JobError>) -> bool {
         let job = &mut self.jobs[number];
         match end {
-            Ok(_) if job.kind == Kind::Detached => true,
             Ok(result) => {
                 let mut runs = job.runs.iter();
                 result.payload == format!("{number} {}", result.attempts)

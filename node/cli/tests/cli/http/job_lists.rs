@@ -3,7 +3,7 @@
 use rolecast_test_support::{eventually, eventually_some};
 use serde_json::{Value, json};
 
-use super::Served;
+use super::{Got, Served};
 use crate::place::Place;
 
 const TRACEBACK: &str = "Rolecast-Traceback: mail.py:7%0A%1B[2J%C3%A9";
@@ -68,10 +68,10 @@ fn a_found_job_and_a_dead_letter_have_a_traceback_beside_their_reason() {
     let lines = "bounced\n          mail.py:7\n          \\u{1b}[2Jé\n";
     assert!(listed.stdout.ends_with(lines), "{}", listed.stdout);
 
-    let in_memory = submit(&served, "attempts=1");
+    let failed = served.get(&format!("v1/tickets/{ticket}?wait=60"), &[]);
+    let in_memory = served.begin("v1/queues/mail/jobs?attempts=1", &["-i", "-d", ""]);
     end_next(&served, "reject");
-    for ticket in [ticket, in_memory] {
-        let failed = served.get(&format!("v1/tickets/{ticket}?wait=60"), &[]);
+    for failed in [failed, Got::of(in_memory)] {
         assert!(failed.body.contains(r#""reason":"bounced""#), "{failed:?}");
         assert!(!failed.body.contains("mail.py"), "{failed:?}");
     }

@@ -10,9 +10,9 @@ use super::{Served, output};
 use crate::machine::Machine;
 use crate::place::{Place, spawn_logging};
 
-const KEEPER: [&str; 4] = ["--elector", "1/1", "--store", "store"];
+pub(super) const KEEPER: [&str; 4] = ["--elector", "1/1", "--store", "store"];
 
-fn start(place: &Place, args: &[&str]) -> Served {
+pub(super) fn start(place: &Place, args: &[&str]) -> Served {
     let served = Served::start(place, args);
     eventually("this node reaches the keepers", || {
         served.get("v1/kept", &[]).status == 200

@@ -60,8 +60,8 @@ fn a_job_has_one_wait_and_a_run_for_each_attempt() {
     });
     for (is_kept, keep) in [(false, ""), (true, "&keep=1h")] {
         let began = Instant::now();
-        let path = format!("v1/queues/mail/jobs?wait=0&back_off=1ms..1ms{keep}");
-        served.post(&path, "a letter");
+        let path = format!("v1/queues/mail/jobs?back_off=1ms..1ms{keep}");
+        let _client = served.begin(&path, &["-d", "a letter"]);
         eventually("it waits", || {
             served.get("v1/queues/mail", &[]).status == 200
         });

@@ -140,9 +140,7 @@ fn every_kind_of_message_has_its_headers() {
         headers()
     );
 
-    for _ in 0..2 {
-        output(start(&served, "queues/mail/jobs?wait=0", &["-d", "hi"]));
-    }
+    let _clients = [(); 2].map(|()| start(&served, "queues/mail/jobs", &["-d", "hi"]));
     let take = "v1/queues/mail/take?wait=20";
     assert_eq!(parsed(served.post(take, ""))["headers"], headers());
     has_fields(

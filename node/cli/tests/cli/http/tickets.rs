@@ -6,6 +6,7 @@ use nix::sys::signal::Signal;
 use rolecast_test_support::eventually;
 use serde_json::Value;
 
+use super::kept::{KEEPER, start};
 use super::{Served, output};
 use crate::place::Place;
 
@@ -14,12 +15,12 @@ use crate::place::Place;
 fn ticket(served: &Served, target: &str, body: &str) -> String {
     let got = served.get(&format!("v1/queues/{target}"), &["-d", body]);
     assert_eq!(got.status, 202, "{got:?}");
-    let number = &serde_json::from_str::<Value>(&got.body).unwrap()["ticket"];
-    assert!(
-        got.headers
-            .contains(&format!("location: ../../tickets/{number}"))
-    );
-    format!("v1/tickets/{number}")
+    let stored: Value = serde_json::from_str(&got.body).unwrap();
+    let ticket = stored["ticket"].as_str().unwrap();
+    let ticket = ticket.replace('@', "%40").replace('-', "%2d");
+    let location = format!("location: ../../tickets/{ticket}");
+    assert!(got.headers.contains(&location), "{got:?}");
+    format!("v1/tickets/{ticket}")
 }
 
 /// Takes a job, and gives its path.
@@ -34,11 +35,11 @@ fn take(served: &Served) -> String {
 #[test]
 fn a_ticket_follows_its_job() {
     let place = Place::new();
-    let served = Served::start(&place, &[]);
+    let served = start(&place, &KEEPER);
     let photo = ticket(&served, "resize/jobs?wait=0", "a photo");
     assert_eq!(served.json(&photo)["state"], "waiting");
     let job = take(&served);
-    assert_eq!(served.json(&photo)["state"], "running");
+    eventually("it runs", || served.json(&photo)["state"] == "running");
     let waiting = served.begin(&format!("{photo}?wait=20"), &[]);
     served.post(&format!("{job}/done"), "small");
     assert_eq!(output(waiting), "small");
@@ -60,31 +61,53 @@ fn a_ticket_follows_its_job() {
         served.get(&format!("{job}/alive"), &["-d", ""]).status == 404
     });
     served.get(&film, &[]).is_problem(404, "gone", true);
-
-    // A client that leaves before it has its ticket leaves no job behind.
-    let mut impatient = served.begin("v1/queues/other/jobs?wait=20", &["-d", "a song"]);
-    let waiting = || served.figure("rolecast_http_tickets_waiting");
-    eventually("it waits", || waiting() > 0.0);
-    impatient.kill();
-    eventually("it is cancelled", || waiting() == 0.0);
 }
 
 #[test]
-fn a_node_that_stops_finishes_the_jobs_of_its_tickets() {
+fn the_jobs_of_tickets_outlive_their_node() {
     let place = Place::new();
-    let mut served = Served::start(&place, &[]);
-    ticket(&served, "resize/jobs?wait=0", "one");
-    ticket(&served, "resize/jobs?wait=0", "two");
-    let first = take(&served);
+    let mut served = start(&place, &KEEPER);
+    let tickets =
+        ["0", "10ms"].map(|wait| ticket(&served, &format!("resize/jobs?wait={wait}"), ""));
     served.node.signal(Signal::SIGTERM);
-    eventually("it drains", || served.get("readyz", &[]).status == 503);
-    // The first job takes a second.
-    served.post("v1/queues/other/take?wait=1", "");
-    served.post(&format!("{first}/done"), "");
-    let third = served.get("v1/queues/resize/jobs?wait=0", &["-d", "three"]);
-    third.is_problem(503, "closed", false);
-    served.post(&format!("{}/done", take(&served)), "");
     assert_eq!(served.node.wait(), Some(0));
+
+    let served = start(&place, &KEEPER);
+    for _ in &tickets {
+        served.post(&format!("{}/done", take(&served)), "small");
+    }
+    for ticket in tickets {
+        assert_eq!(served.get(&format!("{ticket}?wait=20"), &[]).body, "small");
+    }
+}
+
+#[test]
+fn a_job_with_a_ticket_is_stored_once_for_each_idempotency_key() {
+    let place = Place::new();
+    let served = start(&place, &KEEPER);
+    for is_duplicate in [false, true] {
+        let args = ["-H", "Idempotency-Key: 17", "-d", ""];
+        let got = served.get("v1/queues/resize/jobs?wait=0", &args);
+        let stored: Value = serde_json::from_str(&got.body).unwrap();
+        assert_eq!(stored["duplicate"], is_duplicate, "{got:?}");
+    }
+}
+
+#[test]
+fn a_job_that_cannot_be_kept_gets_no_ticket() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    for (query, status, kind, remedy) in [
+        ("", 503, "no-keepers", "--store"),
+        ("&deadline=5", 400, "malformed", "`deadline` with `keep`"),
+        ("&key=day&parts=1", 400, "malformed", "wait for its result"),
+    ] {
+        let refused = served.get(&format!("v1/queues/resize/jobs?wait=0{query}"), &["-d", ""]);
+        refused.is_problem(status, kind, false);
+        for words in ["nobody waits for", remedy] {
+            assert!(refused.body.contains(words), "{refused:?}");
+        }
+    }
 }
 
 #[test]
@@ -92,7 +115,7 @@ fn a_node_that_stops_runs_the_next_step_of_a_running_job() {
     let place = Place::new();
     let other = Served::start(&place, &[]);
     let mut served = Served::start(&place, &["--seed", &other.addr()]);
-    ticket(&other, "resize/jobs?wait=0", "a photo");
+    let _client = other.begin("v1/queues/resize/jobs", &["-d", "a photo"]);
     let running = take(&served);
     served.node.signal(Signal::SIGTERM);
     let take_label = |wait| served.get(&format!("v1/queues/label/take?wait={wait}"), &["-d", ""]);
@@ -105,12 +128,6 @@ fn a_node_that_stops_runs_the_next_step_of_a_running_job() {
             .is_some()
     });
     assert_eq!(output(step), "printed");
-    let unawaited = [(); 5].map(|()| {
-        served
-            .get("v1/queues/other/jobs?wait=0", &["-d", ""])
-            .status
-    });
-    assert_eq!(unawaited, [202, 202, 202, 202, 503]);
     served.post(&format!("{running}/done"), "");
     assert_eq!(served.node.wait(), Some(0));
 }
@@ -131,8 +148,8 @@ fn clients_send_the_parts_of_a_keyed_job() {
         "wc -c",
     ]);
     // A name counts once.
-    let short =
-        [(); 2].map(|()| ticket(&served, "count/jobs?key=day&parts=2&part=a&wait=0", "12345"));
+    let path = "v1/queues/count/jobs?key=day&parts=2&part=a";
+    let short = [(); 2].map(|()| served.begin(path, &["-d", "12345"]));
     eventually("the job runs", || {
         served.json("v1/queues/count")["running"] == 1
     });
@@ -146,11 +163,8 @@ fn clients_send_the_parts_of_a_keyed_job() {
         .write_all(&vec![b'x'; 17_000_000])
         .unwrap();
     assert_eq!(output(long).trim(), "17000005");
-    for ticket in short {
-        assert_eq!(
-            served.get(&format!("{ticket}?wait=20"), &[]).body.trim(),
-            "17000005"
-        );
+    for request in short {
+        assert_eq!(output(request).trim(), "17000005");
     }
     for wrong in ["parts=2", "key=", "key=a&parts=0", "key=a&deadline=1"] {
         let refused = served.get(&format!("v1/queues/count/jobs?{wrong}"), &["-d", "1"]);

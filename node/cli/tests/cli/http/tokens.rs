@@ -171,7 +171,8 @@ const NO_HOLDERS: &[&str] = &["prometheus", "shop", "till"];
 fn the_id_of_a_job_or_a_ticket_is_of_no_use_without_the_right_to_its_queue() {
     let place = Place::new();
     let node = Guarded::start(&place);
-    let ticket = &node.json("till", "POST v1/queues/payments/jobs?wait=0", &[])["ticket"];
+    let stored = node.json("till", "POST v1/queues/payments/jobs?wait=0", &[]);
+    let ticket = stored["ticket"].as_str().unwrap();
     let job = &node.json("bank", "POST v1/queues/payments/take?wait=50", &[])["job"];
     for action in [
         "done",
@@ -196,7 +197,8 @@ fn the_id_of_a_job_or_a_ticket_is_of_no_use_without_the_right_to_its_queue() {
     let result = node.call("till", &format!("{follow}?wait=50"), &[]);
     assert_eq!(result.body, "paid");
     node.assert_refused(&["prometheus", "shop"], &follow);
-    node.json("till", &delete, &[]);
+    node.assert_refused(&["till"], &delete);
+    node.json("bank", &delete, &[]);
 }
 
 #[test]
@@ -252,9 +254,8 @@ fn a_token_lists_only_the_names_that_it_may_use() {
         owner.next("owner");
         owner
     });
-    for queue in ["payments", "shop"] {
-        node.json("admin", &format!("POST v1/queues/{queue}/jobs?wait=0"), &[]);
-    }
+    let _clients = ["payments", "shop"]
+        .map(|queue| node.begin("admin", &format!("POST v1/queues/{queue}/jobs"), &[]));
     for path in [
         "v1/roles",
         "v1/members",

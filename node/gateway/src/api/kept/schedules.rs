@@ -13,7 +13,7 @@ use super::PATIENCE;
 use crate::api::access::Client;
 use crate::api::submitting::set;
 use crate::api::{Api, ApiResult, Call, accepted, no_content, object};
-use crate::describe::jobs::{Ticket, TicketId};
+use crate::describe::jobs::Ticket;
 use crate::describe::schedules::{self, Schedules};
 use crate::http::problem::Problem;
 use crate::http::query::Query;
@@ -109,8 +109,7 @@ impl Api {
     pub(crate) async fn run_schedule(&self, call: Call<'_>) -> ApiResult {
         let _caller = self.admit_kept(&call)?;
         let ticket = self.schedule_of(&call).await?.run_now().await?;
-        let ticket = TicketId::Kept(ticket.id().to_owned());
-        Ok(accepted(&Ticket::new(ticket, None)))
+        Ok(accepted(&Ticket::new(ticket.id(), None)))
     }
 
     pub(crate) async fn remove_schedule(&self, call: Call<'_>) -> ApiResult {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use hyper::header::{HeaderMap, HeaderValue, LOCATION};
 use hyper::{Response, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -18,10 +19,11 @@ use tokio::time::{Instant, timeout};
 
 use super::PATIENCE;
 use crate::api::sending::{CHOICE, PLACE};
-use crate::api::submitting::{Submission, cancelled, result, set};
-use crate::api::{Api, accepted, object};
-use crate::describe::jobs::{Ticket, TicketId};
+use crate::api::submitting::{Submission, result, set};
+use crate::api::{Api, ApiResult, Call, accepted, no_content, object};
+use crate::describe::jobs::{Progress, Ticket};
 use crate::describe::sending::SentToKeepers;
+use crate::frames::mover::Mover;
 use crate::http::body::{self, Body, Incoming};
 use crate::http::problem::Problem;
 use crate::http::query::Query;
@@ -30,14 +32,18 @@ const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// The outcome of a message that was not taken in time.
 const WAITING: &str = "waiting";
 
-/// The parameters that kept messages and kept jobs have, unchecked. Clients add `Idempotency-Key` unasked, so that counts only with `keep`.
-pub(crate) fn keep_options(query: &Query, fields: &HeaderMap) -> Result<KeepOptions, Problem> {
+/// The parameters that kept messages and kept jobs have, unchecked. Clients add `Idempotency-Key` unasked, so that counts only with `keep`, or if the job `is_unawaited`.
+pub(crate) fn keep_options(
+    query: &Query,
+    fields: &HeaderMap,
+    is_unawaited: bool,
+) -> Result<KeepOptions, Problem> {
     let time_to_live = query.duration("keep")?;
     let mut id = query.text("id").map(str::to_owned);
     for field in fields
         .get_all(IDEMPOTENCY_KEY)
         .iter()
-        .filter(|_| time_to_live.is_some())
+        .filter(|_| time_to_live.is_some() || is_unawaited)
     {
         let text = str::from_utf8(field.as_bytes())
             .map_err(|_| Problem::malformed("the value of Idempotency-Key is not UTF-8"))?;
@@ -74,7 +80,7 @@ pub(crate) fn unchecked_message_options(
     query: &Query,
     fields: &HeaderMap,
 ) -> Result<KeepOptions, Problem> {
-    let mut options = keep_options(query, fields)?;
+    let mut options = keep_options(query, fields, false)?;
     let is_kept = options.time_to_live.is_some();
     if let Some(name) = query
         .first_of(&PLACE)
@@ -230,7 +236,8 @@ impl Api {
         let options = &submission.options;
         let limit = Timeout::new(options.timeout, DEFAULT_TIMEOUT);
         self.reach_keepers_to_send(&self.node.kept(queue.as_str()), limit.duration())
-            .await?;
+            .await
+            .map_err(|error| submission.without_keepers(error))?;
         turn.take().await;
         let job = submission.job(&self.node.queue(queue.as_str()), payload);
         let mut job = job.keep(time_to_live).options(options.keep.clone());
@@ -273,7 +280,7 @@ impl Api {
             duplicate: Some(ticket.is_duplicate()),
             evicted_id: ticket.has_evicted_id(),
             replaced: (ticket.replaced() > 0).then(|| ticket.replaced()),
-            ..Ticket::new(TicketId::Kept(ticket.id().to_owned()), status.as_ref())
+            ..Ticket::new(ticket.id(), status.as_ref())
         };
         let mut response = accepted(&state);
         // It is relative, so that it also holds under a proxy's path.
@@ -286,8 +293,19 @@ impl Api {
         Ok(response)
     }
 
-    /// Returns a kept job's result, or its state if it does not end within `wait`.
-    pub(crate) async fn follow_kept_ticket(
+    pub(crate) async fn follow_ticket(&self, call: Call<'_>) -> ApiResult {
+        let wait = call.wait()?;
+        let mover = call.exchange.and_then(|own| own.mover.as_ref());
+        tokio::select! {
+            biased;
+            followed = self.result_or_state(&call.parts.headers, &call.names[0], wait) => followed,
+            // Every node knows the ticket, so a client that has switched asks its new one.
+            Some(()) = OptionFuture::from(mover.map(Mover::switched)) => Err(Problem::draining()),
+        }
+    }
+
+    /// Returns a job's result, or its state if it does not end within `wait`.
+    async fn result_or_state(
         &self,
         fields: &HeaderMap,
         id: &str,
@@ -315,24 +333,21 @@ impl Api {
         {
             return result(fields, Ok(done));
         }
-        Ok(accepted(&Ticket::new(
-            TicketId::Kept(id.to_owned()),
-            Some(&status),
-        )))
+        Ok(accepted(&Ticket::new(id, Some(&status))))
     }
 
-    pub(crate) async fn kept_ticket_status(&self, id: &str) -> Result<JobStatus, Problem> {
+    pub(crate) async fn ticket_status(&self, call: Call<'_>) -> ApiResult {
         let _caller = self.admit_caller()?;
-        Ok(self
-            .ask_keepers(PATIENCE, self.node.ticket(id).job_status())
-            .await?)
+        let ticket = self.node.ticket(&call.names[0]);
+        let status = self.ask_keepers(PATIENCE, ticket.job_status()).await?;
+        Ok(object(&Progress::from(&status)))
     }
 
-    /// Removes a kept job, or its result.
-    pub(crate) async fn cancel_kept_ticket(&self, id: &str) -> Result<Response<Body>, Problem> {
+    /// Removes a job, or its result.
+    pub(crate) async fn cancel_ticket(&self, call: Call<'_>) -> ApiResult {
         use KeptError::{Dead, Expired, ResultDropped};
         let _caller = self.admit_caller()?;
-        let ticket = self.node.ticket(id);
+        let ticket = self.node.ticket(&call.names[0]);
         // Reading first tells an unknown ticket, or absent keepers, from a job that has merely ended.
         match self.ask_keepers(PATIENCE, ticket.try_result()).await {
             Ok(_) | Err(Dead { .. } | Expired | ResultDropped) => {
@@ -356,6 +371,14 @@ async fn result_within(
         Ok(done) => result(fields, Ok(done)),
         Err(error) => Err(error.into()),
     })
+}
+
+/// The response to a cancellation, which says whether that has come in time.
+fn cancelled(has_stopped: bool) -> Response<Body> {
+    let mut response = no_content();
+    let value = HeaderValue::from_static(if has_stopped { "true" } else { "false" });
+    response.headers_mut().insert("rolecast-cancelled", value);
+    response
 }
 
 fn of_stored_job(problem: Problem, ticket: &KeptTicket) -> Problem {

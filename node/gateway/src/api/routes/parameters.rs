@@ -60,10 +60,10 @@ pub(super) const JOB: Parameter = path(
 .example("17");
 pub(super) const TICKET: Parameter = path(
     "ticket",
-    Kind::Ticket,
+    Kind::Pattern(r"^[^\s\u0000-\u001f\u007f-\u009f*]{1,108}@[0-9]{1,18}(-[0-9a-z]{1,12})?$"),
     "The field `ticket` of the response with which the job was accepted (status 202)",
 )
-.example("17");
+.example("resize@17");
 pub(super) const CLAIM: Parameter = path(
     "claim",
     Kind::NUMBER,

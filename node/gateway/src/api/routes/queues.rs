@@ -82,7 +82,7 @@ fn list_jobs() -> Route {
 fn submit() -> Route {
     Route::post("/v1/queues/{queue}/jobs", |api, call| Box::pin(api.submit(call)))
         .named("submit", "Submit a job, and wait for its result or get a ticket")
-        .details("`key` makes the body one part of a keyed job, which several clients can contribute to. `parts` and `part` require `key`. `key`, `deadline` and `keep` cannot be combined with each other. With `keep`, the body is limited to 1 MiB.")
+        .details("`key` makes the body one part of a keyed job, which several clients can contribute to. `parts` and `part` require `key`. `wait` implies `keep=7d`, unless you set `keep`. `key`, `deadline` and `keep` cannot be combined with each other. The body of a kept job is limited to 1 MiB.")
         .access(Need::Right(Right::Send), Scope::Instance)
         .in_order()
         .at_stake(Stake::Work)
@@ -92,8 +92,8 @@ fn submit() -> Route {
             query("attempts", Kind::Integer(0, u32::MAX as u64), "The maximum number of attempts, 3 by default. An attempt is used up when the job fails or its worker dies. With 1 the job runs at most once, and 0 counts as 1"),
             query("back_off", Kind::Text, "The pause before a retry, as `FIRST..LONGEST`. It doubles after each failed attempt, with jitter. Without this parameter, the pause of a job in memory grows fourfold from 100 ms to a minute, and a kept job uses the back-off of its queue's consumer").example("1s..10m"),
             query("deadline", Kind::Duration, "Give up if no worker has started the job within this time").example("20"),
-            query("timeout", Kind::Duration, "Give up after this time, even if the job is running. With `keep` and `wait`, the job then becomes a dead letter. With `keep` but no `wait`, only the HTTP request times out, and the job continues").example("2m"),
-            query("wait", Kind::Duration, "Wait this long for the result, at most 60 s, and then return a ticket with which to fetch the result later. With 0, the node always returns a ticket. The job continues after the HTTP request has ended").example("0"),
+            query("timeout", Kind::Duration, "Give up after this time, even if the job is running. With `wait`, the job then becomes a dead letter. With `keep` but no `wait`, only the HTTP request times out, and the job continues").example("2m"),
+            query("wait", Kind::Duration, "Wait this long for the result, at most 60 s, and then return a ticket with which to fetch the result later. With 0, the node always returns a ticket. The job is kept, for 7 days unless you set `keep`, and continues after the HTTP request has ended").example("0"),
             query("key", Kind::NonEmpty, "The body is one part, of any length, of the job with this key"),
             query("parts", Kind::Integer(1, u32::MAX as u64), "With `key`: how many parts the job has"),
             query("part", Kind::NonEmpty, "With `key`: the name of this part"),
@@ -118,7 +118,7 @@ fn submit() -> Route {
 fn follow_ticket() -> Route {
     Route::get("/v1/tickets/{ticket}", |api, call| Box::pin(api.follow_ticket(call)))
         .named("followTicket", "Fetch a job's result by its ticket")
-        .details("You can fetch a result repeatedly. For jobs in memory, the node retains each result for an hour, up to the last 65,536 results and as far as its memory allows, and forgets all tickets when it restarts. An unknown, cancelled or forgotten ticket gets status 404. The ticket of a kept job works at every node until the job's time to live ends.")
+        .details("You can fetch a result repeatedly, and at every node, until the job's time to live ends. An unknown, cancelled or forgotten ticket gets status 404.")
         .access(Need::Ticket(Right::Send), Scope::Instance)
         .takes([
             TICKET,
@@ -127,7 +127,6 @@ fn follow_ticket() -> Route {
         .answers(job_result())
         .answers(job_pending())
         .fails(&[404, 413, 502, 504])
-        .fails_with(409, "The keyed job has to start over, and the node has no copy of this part, because the part was chunked or longer than 1 MiB. Post the part again")
 }
 
 fn ticket_status() -> Route {
@@ -135,9 +134,7 @@ fn ticket_status() -> Route {
         Box::pin(api.ticket_status(call))
     })
     .named("ticketStatus", "Get a job's phase, without its result")
-    .details(
-        "The phase of a kept job is available until a day after the job's time to live has ended.",
-    )
+    .details("The phase is available until a day after the job's time to live has ended.")
     .access(Need::Ticket(Right::Send), Scope::Instance)
     .takes([TICKET])
     .answers(Success::new(200, "The job's phase").json::<Progress>())

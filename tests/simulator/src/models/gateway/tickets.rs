@@ -2,10 +2,12 @@
 //!
 //! One task plays both the client and the worker, so it knows what each of them must see next.
 
-use rolecast_sim::millis;
+use rolecast_sim::{millis, secs};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use super::World;
-use super::client::Client;
+use super::client::{Client, Response};
 
 /// How an attempt ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +33,14 @@ const ENDS: [End; 7] = [
     End::Cancelled,
 ];
 
+/// How a client follows its job.
+enum Submitted {
+    /// The path of a kept job's ticket.
+    Ticket(String),
+    /// The request that waits for a job in memory.
+    Request(JoinHandle<Response>),
+}
+
 pub(super) async fn follow_one_job(world: &World, [client, worker]: [Client; 2], is_kept: bool) {
     let sim = &world.sim;
     let attempts = 1 + sim.below(3);
@@ -38,14 +48,22 @@ pub(super) async fn follow_one_job(world: &World, [client, worker]: [Client; 2],
     let payload = sim.now().as_millis().to_string();
     let delay_ms = if is_kept { sim.choose(&[1, 1_500]) } else { 0 };
     let mut target = format!(
-        "/v1/queues/renders/jobs?wait=0&attempts={attempts}&priority={priority}&back_off=10ms..20ms"
+        "/v1/queues/renders/jobs?attempts={attempts}&priority={priority}&back_off=10ms..20ms"
     );
-    if is_kept {
-        target += &format!("&keep=1h&delay={delay_ms}ms");
-    }
     let due_at = sim.now() + millis(delay_ms);
-    let ticket = client.post(&target, "eu", &payload).await.body["ticket"].to_string();
-    let ticket = format!("/v1/tickets/{}", ticket.trim_matches('"'));
+    // The connection outlives a request that is cancelled.
+    let _connection = client.connection();
+    let submitted = if is_kept {
+        target += &format!("&wait=0&delay={delay_ms}ms");
+        let ticket = client.post(&target, "eu", &payload).await.body["ticket"].to_string();
+        Submitted::Ticket(format!("/v1/tickets/{}", ticket.trim_matches('"')))
+    } else {
+        let client = client.clone();
+        let target = target.clone();
+        let payload = payload.clone();
+        let request = async move { client.post(&target, "eu", &payload).await };
+        Submitted::Request(tokio::spawn(request))
+    };
     let mut ends = Vec::new();
     let status = loop {
         let end = sim.choose(&ENDS);
@@ -69,7 +87,10 @@ pub(super) async fn follow_one_job(world: &World, [client, worker]: [Client; 2],
         assert!(is_right, "after {target} and {ends:?}, a worker gets {job}");
         ends.push(end);
         if end == End::Cancelled {
-            client.call(&format!("DELETE {ticket}")).await;
+            match &submitted {
+                Submitted::Ticket(ticket) => drop(client.call(&format!("DELETE {ticket}")).await),
+                Submitted::Request(request) => request.abort(),
+            }
         }
         run(world, &worker, &format!("/v1/jobs/{}", job["job"]), end).await;
         match end {
@@ -80,10 +101,13 @@ pub(super) async fn follow_one_job(world: &World, [client, worker]: [Client; 2],
             _ => {}
         }
     };
-    let result = client.call(&format!("GET {ticket}?wait=20")).await;
+    let result = match submitted {
+        Submitted::Ticket(ticket) => client.call(&format!("GET {ticket}?wait=20")).await,
+        Submitted::Request(request) => timeout(secs(20), request).await.unwrap().unwrap(),
+    };
     assert!(
         result.status == status && (status != 200 || result.body == 17),
-        "after {target} and {ends:?}, the ticket says {} {}",
+        "after {target} and {ends:?}, the client gets {} {}",
         result.status,
         result.body
     );

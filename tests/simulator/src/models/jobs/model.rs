@@ -23,24 +23,11 @@ struct Model<'a> {
     history: &'a History,
 }
 
-pub(super) fn have_all_ended(world: &World) -> bool {
-    let history = world.history();
-    let model = Model::new(world, &history);
-    history.jobs.iter().all(|job| model.has_ended(job))
-}
-
 pub(super) fn check(world: &World) {
     let history = world.history();
     let model = Model::new(world, &history);
     for (index, job) in history.jobs.iter().enumerate() {
-        world
-            .lan
-            .require(model.has_ended(job), "a detached job has vanished", job);
         model.check_result(index, job);
-        // A worker that is cut off retries a detached job, and so may the job's client.
-        if job.options.is_detached && model.may_have_lost_worker(job) {
-            continue;
-        }
         for (count, run) in job.runs.iter().enumerate() {
             model.check_attempt(job, &job.runs[..count], run);
             model.check_limits(job, run);
@@ -65,17 +52,13 @@ impl<'a> Model<'a> {
 
     fn check_result(&self, index: usize, job: &Job) {
         let Options {
-            limit,
-            is_detached,
-            attempts,
-            ..
+            limit, attempts, ..
         } = job.options;
         let took = job.answered_at - job.submitted_at;
         let is_at = |time| (time..time + SLACK).contains(&took);
         let has_timed_out = matches!(limit, Limit::Timeout(time) if is_at(time));
         let last = job.runs.last();
         let is_true = match job.result.as_ref().expect("its client has waited") {
-            Ok(_) if is_detached => last.is_some(),
             Ok(result) => {
                 number_in(&result.payload) == index
                     && last
@@ -174,11 +157,7 @@ impl<'a> Model<'a> {
             "an attempt begins too late",
             job,
         );
-        let abandoned_at = if job.options.is_detached {
-            NEVER
-        } else {
-            job.answered_at
-        };
+        let abandoned_at = job.answered_at;
         let is_right = match run.end {
             End::Overdue => {
                 run.began_at + TIME_LIMIT < abandoned_at + SLACK
@@ -237,7 +216,7 @@ impl<'a> Model<'a> {
         let is_asking = |at: Duration| {
             let mut runs = jobs
                 .iter()
-                .filter(|own| own.client == job.client || own.options.is_detached)
+                .filter(|own| own.client == job.client)
                 .flat_map(|own| &own.runs);
             runs.all(|run| run.began_at.abs_diff(at) > SLACK / 3)
         };
@@ -279,27 +258,13 @@ impl<'a> Model<'a> {
         }
     }
 
-    /// Whether a job needs no further attempt.
-    fn has_ended(&self, job: &Job) -> bool {
-        !job.options.is_detached
-            || job.is_final(&job.runs)
-            || job.runs.is_empty()
-            || matches!(job.options.limit, Limit::Timeout(_))
-            || self.may_have_lost_worker(job)
-    }
-
     /// Whether the queue has one dispatcher that knows its workers throughout this time.
     fn is_steady(&self, span: &Span) -> bool {
         span.end < self.lan.fault_at() || span.start > self.lan.left_at() + secs(2)
     }
 
     fn may_have_lost_worker(&self, job: &Job) -> bool {
-        let ended_at = match job.runs.last() {
-            Some(run) if job.options.is_detached && job.is_final(&job.runs) => run.ended_at,
-            Some(_) if job.options.is_detached => NEVER,
-            _ => job.answered_at,
-        };
-        ended_at > self.lan.silent_from(VICTIM)
+        job.answered_at > self.lan.silent_from(VICTIM)
     }
 
     /// Whether the attempt's client may not have heard how it ended.

@@ -1,4 +1,4 @@
-//! One table of situations for plain, detached, keyed and kept jobs, with the few ways in which they differ.
+//! One table of situations for plain, keyed and kept jobs, with the few ways in which they differ.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,12 +13,11 @@ use crate::check;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Plain,
-    Detached,
     Keyed,
     Kept,
 }
 
-const KINDS: [Kind; 4] = [Kind::Plain, Kind::Detached, Kind::Keyed, Kind::Kept];
+const KINDS: [Kind; 3] = [Kind::Plain, Kind::Keyed, Kind::Kept];
 const BACK_OFF: Duration = Duration::from_secs(2);
 /// Four messages lie between two attempts, and each takes up to 160 ms on the slowest simulated network.
 const TRAVEL: Duration = Duration::from_millis(700);
@@ -105,8 +104,7 @@ const SITUATIONS: [Situation; 8] = [
         acts: &[Act::Die, Act::Finish],
         attempts: &[1, 2],
         phase: JobPhase::Done,
-        // The worker held the job's lifecycle.
-        differences: &[(Kind::Detached, &[1])],
+        differences: &[],
     },
 ];
 
@@ -142,9 +140,6 @@ impl Submitted {
             .back_off(BACK_OFF..BACK_OFF);
         match kind {
             Kind::Plain => Self::InMemory(job.timeout(lasts).later().await.unwrap()),
-            Kind::Detached => {
-                Self::InMemory(job.timeout(lasts).until_taken().later().await.unwrap())
-            }
             Kind::Kept => Self::Kept(job.keep(lasts).timeout(secs(60)).later().await.unwrap()),
             Kind::Keyed => {
                 let job = queue.job(payload).parts(1).attempts(3);
@@ -270,9 +265,8 @@ async fn stage(sim: &Sim, nodes: &[Node], kind: Kind, situation: &Situation) {
         );
         sim.sleep(secs(1)).await;
         match first {
-            Act::Fail => assert_retrying(&nodes[0], &queue, kind, &job).await,
-            // A client that has left the job to its workers cannot cancel it.
-            Act::AwaitCancel if kind != Kind::Detached => {
+            Act::Fail => assert_retrying(&nodes[0], &queue, &job).await,
+            Act::AwaitCancel => {
                 job.cancel().await;
                 sim.sleep(TRAVEL / 2).await;
                 assert!(runs.lock().unwrap()[0].was_cancelled, "{queue}");
@@ -302,25 +296,13 @@ async fn stage(sim: &Sim, nodes: &[Node], kind: Kind, situation: &Situation) {
             "{queue}: {runs:?}"
         );
     }
-    // Such a client hears nothing of the job either.
-    let is_left = kind == Kind::Detached && !acts.is_empty();
-    let phase = if is_left {
-        JobPhase::Running
-    } else {
-        situation.phase
-    };
-    assert_eq!(job.status().await.phase, phase, "{queue}");
+    assert_eq!(job.status().await.phase, situation.phase, "{queue}");
 }
 
-async fn assert_retrying(client: &Node, queue: &str, kind: Kind, job: &Submitted) {
+async fn assert_retrying(client: &Node, queue: &str, job: &Submitted) {
     let listed = client.queue(queue).jobs().await.unwrap();
     assert_eq!(listed.len(), 1, "{queue}: {listed:?}");
-    let own = if kind == Kind::Detached {
-        None
-    } else {
-        Some(job.status().await)
-    };
-    for status in own.iter().chain([&listed[0].status]) {
+    for status in [&job.status().await, &listed[0].status] {
         assert_eq!(
             (status.phase, status.attempt),
             (JobPhase::Retrying, 1),
@@ -355,10 +337,9 @@ fn every_kind_of_job_has_the_same_lifecycle() {
     }
 }
 
-/// A detached job is lost with its worker.
 #[test]
 fn a_job_that_kills_its_worker_takes_no_others_along() {
-    for kind in [Kind::Plain, Kind::Keyed, Kind::Kept] {
+    for kind in KINDS {
         check(|sim| async move {
             let clients = start(&sim, 2).await;
             let mut jobs = Vec::new();
@@ -421,7 +402,7 @@ async fn resize(sim: Sim, node: Node, place: usize, is_dead: Arc<Mutex<bool>>) {
 /// The retries of the failing jobs wait for the busy worker, and there are more of them than any window or list takes.
 #[test]
 fn nothing_waits_behind_jobs_that_cannot_start() {
-    for kind in [Kind::Plain, Kind::Detached, Kind::Kept] {
+    for kind in [Kind::Plain, Kind::Kept] {
         check(|sim| async move {
             let nodes = start(&sim, 2).await;
             let submit = async |payload| {
@@ -450,7 +431,7 @@ fn nothing_waits_behind_jobs_that_cannot_start() {
 /// A panic drops the job together with the worker, and a supervisor starts another one.
 #[test]
 fn the_back_off_holds_when_the_only_worker_starts_over() {
-    for kind in [Kind::Plain, Kind::Keyed, Kind::Kept] {
+    for kind in KINDS {
         check(|sim| async move {
             let nodes = start(&sim, 1).await;
             for _ in 0..4 {

@@ -1,8 +1,6 @@
 //! When and where a job is tried again, and when it is not.
 
-use std::time::Duration;
-
-use rolecast::{JobError, Limits, ReplyError};
+use rolecast::{ClosedReason, JobError, Limits, ReplyError};
 use rolecast_sim::secs;
 
 use crate::check;
@@ -136,35 +134,26 @@ fn a_retry_waits_ten_seconds_for_a_busy_worker_and_the_last_one_as_long_as_it_ta
 }
 
 #[test]
-fn workers_retry_a_job_that_its_client_has_left_to_them() {
+fn a_shutdown_that_ends_a_job_in_the_background_is_not_clean() {
     check(|sim| async move {
-        let nodes = sim.start(3).await;
+        let nodes = sim.start(5).await;
         sim.meet(&nodes).await;
-        let mut old = nodes[0].worker("mail").await.unwrap();
-        let letter = nodes[2].queue("mail").submit("a letter").until_taken();
-        let letter = letter.attempts(2).back_off(secs(20)..secs(20)).later();
-        let letter = letter.await.unwrap();
-        let job = old.next().await.unwrap();
-        letter.result().await.unwrap();
-        let mut new = nodes[1].worker("mail").await.unwrap();
-        nodes[2].shutdown().await;
-        job.failed("the server is down").await.unwrap();
-        let failed_at = sim.now();
-        sim.sleep(secs(2)).await;
-        nodes[0].shutdown().await;
+        let mut jobs = nodes[0].worker("mail").await.unwrap();
+        let submit = async |client: usize| {
+            let job = nodes[client].queue("mail").submit("a letter").attempts(1);
+            job.later().await.unwrap()
+        };
+        let done = submit(1).await;
+        jobs.next().await.unwrap().done("").await.unwrap();
+        done.result().await.unwrap();
+        assert_eq!(nodes[1].shutdown().await, ClosedReason::Shutdown);
 
-        let job = new.next().await.unwrap();
-        assert_eq!((job.attempt(), job.origin()), (2, nodes[2].id()));
-        assert!(sim.now() - failed_at > secs(20) - Duration::from_millis(5));
-        job.failed("still down").await.unwrap();
-        assert!(tokio::time::timeout(secs(30), new.next()).await.is_err());
-
-        let urgent = nodes[1].queue("mail").submit("a code").until_taken();
-        let urgent = urgent.attempts(9).back_off(secs(4)..secs(4));
-        let _urgent = urgent.timeout(secs(10)).later().await.unwrap();
-        for _ in 0..3 {
-            new.next().await.unwrap().failed("down").await.unwrap();
-        }
-        assert!(tokio::time::timeout(secs(30), new.next()).await.is_err());
+        submit(2).await;
+        let _running = jobs.next().await.unwrap();
+        submit(3).await;
+        submit(4).await.cancel();
+        assert_eq!(nodes[4].shutdown().await, ClosedReason::Shutdown);
+        assert_eq!(nodes[3].shutdown().await, ClosedReason::Unsent);
+        assert_eq!(nodes[2].shutdown().await, ClosedReason::Unsent);
     });
 }
