@@ -114,7 +114,7 @@ class Connection:
         self.address = address
         self.node: str | None = None
         self.relied_on_until = 0.0
-        """Until when the program may have a job, a lock or a ticket that only this node knows."""
+        """Until when the program may have a job or a lock that only this node knows."""
         self.closed_at = 0.0
         self.is_stopping = False
         self.moves = False

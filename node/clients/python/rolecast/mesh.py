@@ -42,9 +42,9 @@ if TYPE_CHECKING:
 
 
 class Ticket(BaseTicket):
-    """A job that waits at a node, and whose result can be fetched later, also by another program."""
+    """A kept job, whose result can be fetched later, also by another program."""
 
-    def __init__(self, caller: Caller, id: int | str) -> None:
+    def __init__(self, caller: Caller, id: str) -> None:
         super().__init__(caller.endpoint, id)
         self._caller = caller
 
@@ -53,8 +53,7 @@ class Ticket(BaseTicket):
 
         After `timeout` seconds the error has the type `timeout`, and the job goes on.
         It waits for a node that restarts, and for keepers that do not answer.
-        The type `gone` says that the ticket was cancelled or forgotten, or that a job that is not kept
-        was lost with its node.
+        The type `gone` says that the job was cancelled, or that the keepers have forgotten it.
         """
         return self._caller.run(self._result(seconds_of(timeout)))
 
@@ -70,7 +69,7 @@ class Ticket(BaseTicket):
         return self._caller.run(self._status())
 
     def cancel(self) -> bool:
-        """Cancel the job and forget the ticket; say whether that came before the job was done."""
+        """Cancel the job, or remove its result; say whether that came before the job was done."""
         return self._caller.run(self._cancel())
 
 
@@ -377,24 +376,28 @@ class Mesh(BaseMesh):
         wait: bool = True,
         **options: Unpack[JobOptions],
     ) -> Result | Ticket:
-        """Submit a job and wait for its result; with `wait=False`, return a ticket for it.
+        """Submit a job and wait for its result; with `wait=False`, store it and return a ticket.
+
+        A job with `wait=False` or `keep` is a kept job, which waits on disk. It needs a mesh with
+        keepers, and cannot have a `deadline` or a `key`.
 
         - `json`: a value to send instead of a payload.
         - `headers`: as for `send`; the worker finds them in `job.headers`.
         - `priority`: 0 to 255; the largest comes first.
-        - `attempts`: how often the job is tried if it fails or its worker dies; 3 by default.
+        - `attempts`: how often the job is tried if it fails or its worker dies. The default is 3,
+          and for a kept job that of its consumer, which is 30 unless you change it.
         - `back_off`: the first and the longest pause before a retry. The pause doubles
           after each failed attempt. Without `back_off`, it grows fourfold from 0.1 s to a minute; a
-          job with `keep` uses its consumer's back-off, which by default doubles from 1 s to 10 min.
+          kept job uses its consumer's back-off, which by default doubles from 1 s to 10 min.
         - `deadline`: give up if no worker has started the job within this many seconds.
         - `timeout`: give up if the job is not done within this many seconds.
         - `key`, `parts`, `part`: the payload is one of so many parts of the job with this key, and
           has this name. It is posted again if the job starts over, unless it is a pipe.
-        - `keep`, `id`, `group`, `delay`: as for `send`. The job waits on disk, and any node knows its
-          ticket.
+        - `keep`: the time to live of a kept job and its result; seven days with `wait=False`.
+        - `id`, `group`, `delay`: for a kept job, as for `send`.
         - `reschedule=True`: replace the job with the same `id`, unless it is running, done or dead.
         - `free_id=True`: the `id` is free as soon as the job has ended, instead of after 24 hours.
-        - `message_key`, `replace`: with `keep`, as `key` and `replace` for `send`.
+        - `message_key`, `replace`: for a kept job, as `key` and `replace` for `send`.
 
         `NotSent` says that no worker began with it, and `MayHaveArrived` that one may have.
         `JobFailed` tells why the workers could not do it.
@@ -405,8 +408,8 @@ class Mesh(BaseMesh):
             return self._blocking.run(job.result(self._endpoint))
         return self._blocking.run(job.ticket(self._endpoint, self.ticket))
 
-    def ticket(self, id: int | str) -> Ticket:
-        """Give the ticket with this id: one of this node, or of a kept job. The node is not asked."""
+    def ticket(self, id: str) -> Ticket:
+        """Give the ticket with this id, which works at every node. The node is not asked."""
         return Ticket(self._blocking, id)
 
     @overload

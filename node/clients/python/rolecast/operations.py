@@ -48,15 +48,13 @@ _GONE = {404, 409}
 # Errors of a lookup that say nothing about the job.
 _NO_OUTCOME = frozenset({"foreign", "busy", "closed", "no-keepers", "no-quorum"})
 # The ends of a job, whether or not the node names a phase.
-_OUTCOMES = frozenset({"failed", "expired", "result-dropped", "send-again", "gone"})
+_OUTCOMES = frozenset({"failed", "expired", "result-dropped", "gone"})
 # A wait for a result that is behind others for so long asks without waiting. This is a guess.
 _LOOK_EVERY_S = 5.0
 # How long a lookup may go on after the timeout of its wait. This is a guess.
 _LAST_LOOK_S = 5.0
 _TELL_AGAIN_AFTER_S = 0.2
-# A node reads a longer part only as fast as the worker does.
-_BUFFERED_PART_BYTES_MAX = 1 << 20
-# The node's default.
+# The node's default for a job in memory.
 _ATTEMPTS = 3
 _STATES: dict[JobPhase, JobState] = {
     "running": "running",
@@ -141,7 +139,7 @@ class Result(Readable):
     attempts: int
     """How many attempts it took."""
     is_duplicate: bool = False
-    """With `keep` and `id`: whether it is the result of an earlier job with that id."""
+    """With `id`: whether it is the result of an earlier job with that id."""
 
 
 @dataclass(frozen=True)
@@ -261,7 +259,7 @@ class Submission:
     def result(self, endpoint: Endpoint) -> Steps[Result]:
         """Submit the job, and wait for its result."""
         if self.keep is None:
-            return _result_of((yield from self._post(None)))
+            return _result_of((yield from self._post()))
         # Only with its ticket can a kept job be found again after the node has restarted.
         began = time.monotonic()
         ticket = yield from self.ticket(endpoint, partial(BaseTicket, endpoint))
@@ -272,27 +270,23 @@ class Submission:
             raise _of_stored_job(error, ticket) from None
         return replace(result, is_duplicate=ticket.is_duplicate)
 
-    def ticket(self, endpoint: Endpoint, make: Callable[[int | str], TicketT]) -> Steps[TicketT]:
-        """Leave the job at the node, or with the keepers, and give its ticket."""
-        answer = yield from self._post(0)
-        said = endpoint.parse(answer)
+    def ticket(self, endpoint: Endpoint, make: Callable[[str], TicketT]) -> Steps[TicketT]:
+        """Store the job with the keepers, and give its ticket."""
+        said = endpoint.parse((yield self._call(0)))
         ticket = make(said["ticket"])
         ticket._has_reached_node = True
-        if self.keep is None and answer.via is not None:
-            ticket._via = answer.via
-            answer.via.rely_on(float("inf"))
         ticket.is_duplicate = said.get("duplicate", False)
         ticket.replaced = said.get("replaced", 0)
         if ticket.is_duplicate and "phase" in said:
             ticket.duplicate_of = status_of(said)
         return ticket
 
-    def _post(self, wait: int | None) -> Steps[Answer]:
-        """Post the job, and a keyed part again each time that its job starts over."""
+    def _post(self) -> Steps[Answer]:
+        """Await a job in memory, and post a keyed part again each time that its job starts over."""
         began, submission = time.monotonic(), self
         while True:
             try:
-                return (yield submission._call(wait))
+                return (yield submission._call(None))
             except RolecastError as error:
                 attempts = (submission.attempts or _ATTEMPTS) - 1
                 left = None if self.timeout is None else self.timeout - (time.monotonic() - began)
@@ -323,7 +317,7 @@ class Submission:
         }
         limits = [limit for limit in (self.deadline, self.timeout) if limit is not None]
         kind: CallKind | None = "result" if wait is None else "short"
-        if self.key is not None and (wait is None or not _is_buffered(self.body)):
+        if self.key is not None:
             # The parts that are open would wait for those behind them.
             kind = None
         return Call(
@@ -331,7 +325,7 @@ class Submission:
             f"/v1/queues/{segment(self.queue)}/jobs",
             query,
             self.body,
-            timeout=self.timeout if wait is None or self.key is not None else POLL_S,
+            timeout=self.timeout if wait is None else POLL_S,
             patience=min(limits, default=None),
             kind=kind,
             is_repeatable=self.id is not None and not self.free_id,
@@ -341,13 +335,13 @@ class Submission:
 
 
 class BaseTicket:
-    """A job that waits at a node, and whose result can be fetched later."""
+    """A kept job, whose result can be fetched later."""
 
-    def __init__(self, endpoint: Endpoint, id: int | str) -> None:
-        if isinstance(id, bool) or not isinstance(id, int | str):
-            raise TypeError(f"the id of a ticket is an int or a str, not {type(id).__name__}")
-        self.id: int | str = int(id) if str(id).isdecimal() else id
-        """With this, `Mesh.ticket` finds the job: a number at the same node, a kept job's text at any."""
+    def __init__(self, endpoint: Endpoint, id: str) -> None:
+        if not isinstance(id, str):
+            raise TypeError(f"the id of a ticket is a str, not {type(id).__name__}")
+        self.id = id
+        """With this text, `Mesh.ticket` finds the job at any node."""
         self.is_duplicate = False
         """Whether `Mesh.submit` found a kept job with the same `id`, whose ticket this is."""
         self.duplicate_of: JobStatus | None = None
@@ -356,8 +350,7 @@ class BaseTicket:
         """With `replace` or `reschedule`: how many stored jobs this one has replaced."""
         self._endpoint = endpoint
         self._has_reached_node = False
-        self._via: Connection | None = None
-        self._path = f"/v1/tickets/{quote(str(self.id), safe='')}"
+        self._path = f"/v1/tickets/{quote(id, safe='')}"
 
     def __repr__(self) -> str:
         return f"Ticket({self.id})"
@@ -394,7 +387,7 @@ class BaseTicket:
         if not left:
             return (yield call)
         waiting = replace(call, kind="result", queue_within=min(_LOOK_EVERY_S, left))
-        waiting.shares_with = f"tickets of {str(self.id).rpartition('@')[0]}"
+        waiting.shares_with = f"tickets of {self.id.rpartition('@')[0]}"
         try:
             return (yield waiting)
         except NotSent as error:
@@ -404,7 +397,7 @@ class BaseTicket:
 
     def _pause_after(self, error: RolecastError, retry: Retry) -> float:
         """Say when to ask again; raise the error if it is the job's outcome, or if it will last."""
-        if self._is_outcome(error):
+        if _is_outcome(error):
             raise _as_outcome(error) from None
         try:
             return retry.pause_for_node(error)
@@ -420,7 +413,7 @@ class BaseTicket:
     def _progress(self) -> Steps[JobStatus]:
         path, timeout = f"{self._path}/status", self._endpoint.timeout
         try:
-            answer = yield Call("GET", path, timeout=timeout, is_repeatable=True, via=self._via)
+            answer = yield Call("GET", path, timeout=timeout, is_repeatable=True)
         except RolecastError as error:
             raise _of_question(_as_outcome(error)) from None
         return status_of(self._endpoint.parse(answer))
@@ -439,9 +432,7 @@ class BaseTicket:
         return replace(status, attempt=result.attempts, node=result.node)
 
     def _cancel(self) -> Steps[bool]:
-        call = Call(
-            "DELETE", self._path, timeout=self._endpoint.timeout, is_repeatable=True, via=self._via
-        )
+        call = Call("DELETE", self._path, timeout=self._endpoint.timeout, is_repeatable=True)
         try:
             answer = yield call
         except RolecastError as error:
@@ -452,24 +443,7 @@ class BaseTicket:
 
     def _lookup(self, wait: float, pause: float) -> Call:
         timeout = self._endpoint.timeout
-        return Call(
-            "GET",
-            self._path,
-            {"wait": wait},
-            timeout=timeout,
-            patience=0,
-            pause=pause,
-            via=self._via,
-        )
-
-    def _is_outcome(self, error: RolecastError) -> bool:
-        """Say whether the error of a lookup is how the job ended, and not trouble in asking."""
-        if error.status is None or error.type in _NO_OUTCOME:
-            return False
-        if error.phase is not None or error.type in _OUTCOMES:
-            return True
-        # A node asks no other node about the jobs in its own memory.
-        return isinstance(self.id, int) and error.status >= 500
+        return Call("GET", self._path, {"wait": wait}, timeout=timeout, patience=0, pause=pause)
 
 
 def send(call: Call, order: str | None, ack: bool, options: SendOptions) -> Call:
@@ -704,9 +678,11 @@ def _names(given: Iterable[str]) -> list[str]:
     return [given] if isinstance(given, str) else list(given)
 
 
-def _is_buffered(part: Body) -> bool:
-    """Say whether the node takes a part at once, without waiting for a worker to read it."""
-    return part.length is not None and part.length <= _BUFFERED_PART_BYTES_MAX
+def _is_outcome(error: RolecastError) -> bool:
+    """Say whether the error of a lookup is how the job ended, and not trouble in asking."""
+    if error.status is None or error.type in _NO_OUTCOME:
+        return False
+    return error.phase is not None or error.type in _OUTCOMES
 
 
 def _as_unknown(error: RolecastError) -> RolecastError:
@@ -719,7 +695,7 @@ def _as_unknown(error: RolecastError) -> RolecastError:
 
 
 def _as_outcome(error: RolecastError) -> RolecastError:
-    # The job may have run before the node forgot it.
+    # The job may have run before the keepers forgot it.
     return _as_unknown(error) if error.type == "gone" else error
 
 

@@ -7,6 +7,9 @@ import pickle
 import shutil
 import ssl
 import threading
+from contextlib import closing
+from http.client import HTTPConnection
+from urllib.parse import urlsplit
 
 import rolecast.aio
 from rolecast import JobFailed, MayHaveArrived, Mesh, Message, NoReply, NotSent, Reply
@@ -115,13 +118,14 @@ class Calls(RealCase):
         options = {"key": "day", "parts": 3}
         south = in_thread(self.mesh.submit, self.name, io.BytesIO(bytes(2 << 20)), **options)
         eventually(lambda: read.exists() and read.stat().st_size == 2 << 20)
-        withdrawn = self.mesh.submit(self.name, b"withdrawn", wait=False, **options)
-        eventually(lambda: read.stat().st_size > 2 << 20)
-        withdrawn.cancel()
+        path = f"/v1/queues/{self.name}/jobs?key=day&parts=3"
+        with closing(HTTPConnection(urlsplit(self.node.url).netloc)) as withdrawn:
+            withdrawn.request("POST", path, b"withdrawn")
+            eventually(lambda: read.stat().st_size > 2 << 20)
         eventually(lambda: read.stat().st_size <= 2 << 20)
-        north = self.mesh.submit(self.name, b"n", part="north", wait=False, **options)
+        north = in_thread(self.mesh.submit, self.name, b"n", part="north", **options)
         east = self.mesh.submit(self.name, b"e", part="east", **options)
-        self.assertEqual([r.json() for r in (north.result(), east, south())], [(2 << 20) + 2] * 3)
+        self.assertEqual([r.json() for r in (north(), east, south())], [(2 << 20) + 2] * 3)
 
     def test_behind_nginx_with_tls_a_token_and_a_sub_path(self):
         nginx = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")

@@ -14,7 +14,9 @@ class Prefetching(unittest.TestCase):
     def setUpClass(cls):
         lab = ClientLab()
         cls.addClassCleanup(lab.close)
-        cls.mesh = Mesh(Node(lab).start().url, timeout=PATIENCE_S)
+        cls.mesh = Mesh(
+            Node(lab, "--elector", "1/1", "--store", "store").start().url, timeout=PATIENCE_S
+        )
         cls.addClassCleanup(cls.mesh.close)
 
     def submit(self, *texts, **options):

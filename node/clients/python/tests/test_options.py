@@ -54,7 +54,7 @@ class Options(ClientCase):
         with self.assertRaisesRegex(TypeError, "a duration is"):
             mesh.send("chat", "x", timeout=True)
         with self.assertRaisesRegex(TypeError, "the id of a ticket"):
-            mesh.ticket(None)
+            mesh.ticket(17)
         self.assertEqual(self.node.requests, [])
 
     def test_a_subclass_or_another_kind_of_number_is_sent_as_its_value(self):

@@ -7,7 +7,7 @@ import time
 import unittest
 from unittest import mock
 
-from rolecast import MayHaveArrived, NotSent
+from rolecast import MayHaveArrived, NotSent, RolecastError
 from rolecast.caller import Watched
 from rolecast.calls import Call
 from rolecast.connection import Exchange
@@ -63,12 +63,13 @@ class Waiting(ClientCase):
                 ask()
             self.assertGreaterEqual(caught.exception.status, 503)
 
-    def test_a_job_that_no_worker_began_in_time_has_ended(self):
-        self.node.on("GET /v1/tickets/5/status", document({"phase": "expired"}))
-        self.node.on("GET /v1/tickets/5", problem(503, "no-worker"))
-        self.assertEqual(self.mesh.ticket(5).state(), "failed")
-        with self.assertRaises(NotSent):
-            self.mesh.ticket(5).result()
+    def test_a_job_that_has_expired_has_ended(self):
+        self.node.on(f"{TICKET}/status", document({"phase": "expired"}))
+        self.node.on(TICKET, outcome(504, "expired", "expired"))
+        self.assertEqual(self.mesh.ticket("q@5").state(), "failed")
+        with self.assertRaises(RolecastError) as caught:
+            self.mesh.ticket("q@5").result()
+        self.assertEqual(caught.exception.type, "expired")
 
     def test_a_stored_job_is_awaited_and_never_submitted_again(self):
         self.node.on("POST /v1/queues/q/jobs", document({"ticket": "q@5"}, 202))

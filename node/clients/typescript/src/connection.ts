@@ -98,7 +98,7 @@ const ID_MAX = 2 ** 30;
 /** Clients that were dropped without `close` must not use up the sockets. This is a guess. */
 const SPARES_MAX = 8;
 
-/** They stay open, since behind a load balancer only they lead to the node that has a ticket. */
+/** They stay open, so that a call after a pause does not wait for a handshake. */
 const spares = new Set<Connection>();
 
 /** The calls on one transport. */

@@ -259,7 +259,7 @@ export class Dialer {
 
   /**
    * Behind a load balancer, looks for the node of a connection that was cut, since only that knows
-   * its jobs, locks and tickets. Visitors have none, and are too many to look for a dead node.
+   * its jobs and locks. Visitors have none, and are too many to look for a dead node.
    */
   async #dialHome(
     url: string,

@@ -196,7 +196,7 @@ export class Mesh implements AsyncDisposable {
     return this.#owners.own(role, lead);
   }
 
-  /** Submits a job, and returns a ticket with which its result can be fetched later. */
+  /** Stores a job on disk, and returns a ticket with which its result can be fetched later. */
   submit(
     queue: string,
     payload: Payload,
@@ -219,7 +219,7 @@ export class Mesh implements AsyncDisposable {
   }
 
   /** Returns the ticket with this id, without asking the node. */
-  ticket(id: number | string): Ticket {
+  ticket(id: string): Ticket {
     return new Ticket(this.#caller, id);
   }
 

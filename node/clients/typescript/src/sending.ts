@@ -68,9 +68,9 @@ export interface PublishOptions extends PublishManyOptions, RequestAllOptions {}
 export interface KeepOptions {
   /** Stores it until it is processed, for at most this long. */
   keep?: Duration | undefined;
-  /** With `keep`: delivers it only after this time. */
+  /** If it is kept: delivers it only after this time. */
   delay?: Moment | undefined;
-  /** With `keep`: removes the earlier messages with the same key. */
+  /** If it is kept: removes the earlier messages with the same key. */
   replace?: boolean | undefined;
 }
 

@@ -14,13 +14,18 @@ import { type Abortable, now } from "./time.js";
 
 /** The options of `submit`. */
 export interface SubmitOptions extends Abortable, KeepOptions {
-  /** With false, `submit` returns a ticket instead of waiting for the result. */
+  /**
+   * With false, `submit` stores the job, and returns a ticket instead of waiting for the result.
+   *
+   * Like a job with `keep`, it is then a kept job, by default for seven days. That needs a mesh with
+   * keepers, and rules out `deadline` and `key`.
+   */
   wait?: boolean | undefined;
   /** The job's headers. */
   headers?: MessageHeaders | undefined;
   /** A job with a higher priority runs first. */
   priority?: number | undefined;
-  /** How often the job is tried; 3 times by default. */
+  /** How often the job is tried. The default is 3, and for a kept job its consumer's, usually 30. */
   attempts?: number | undefined;
   /** The first and the longest pause before a retry. */
   backOff?: BackOff | undefined;
@@ -34,22 +39,20 @@ export interface SubmitOptions extends Abortable, KeepOptions {
   parts?: number | undefined;
   /** With `key`: the name of this part. A part that is submitted twice counts once. */
   part?: string | undefined;
-  /** With `keep`: a job whose id is stored already is not stored again. */
+  /** For a kept job: one whose id is stored already is not stored again. */
   id?: string | undefined;
-  /** With `keep` and `id`: replaces the job with that id, unless it has begun. */
+  /** With `id`: replaces the job with that id, unless it has begun. */
   reschedule?: boolean | undefined;
-  /** With `keep` and `id`: frees the id as soon as the job has ended, instead of after 24 hours. */
+  /** With `id`: frees the id as soon as the job has ended, instead of after 24 hours. */
   freeId?: boolean | undefined;
-  /** With `keep`: the key by which `last` and `replace` find the job. */
+  /** For a kept job: the key by which `last` and `replace` find the job. */
   messageKey?: string | undefined;
-  /** With `keep`: the jobs of one group run one at a time and in order. */
+  /** For a kept job: the jobs of one group run one at a time and in order. */
   group?: string | undefined;
 }
 
-/** The node's default. */
+/** The node's default for a job in memory. */
 const ATTEMPTS = 3;
-/** A node reads a longer part only as fast as the worker does. */
-const BUFFERED_PART_BYTES_MAX = 1 << 20;
 
 const OPTIONS: OptionTypes<SubmitOptions> = {
   wait: "boolean",
@@ -74,7 +77,7 @@ const OPTIONS: OptionTypes<SubmitOptions> = {
 };
 /** What to write instead of the options of BullMQ. */
 const INSTEAD = new Map([
-  ["jobId", "use id, with keep"],
+  ["jobId", "use id, with wait: false or keep"],
   ["backoff", 'use backOff: [first, longest], such as ["1s", "10m"]'],
 ]);
 
@@ -93,9 +96,9 @@ export async function submit(
   }
   // Only its ticket finds a kept job again after the node has restarted.
   const began = now();
-  const answer = await post(caller, queue, body, { ...options, wait: false });
+  const answer = await caller.call(callOf(caller, queue, body, { ...options, wait: false }));
   const issued = parse<WireTicket>(answer);
-  const ticket = new Ticket(caller, issued.ticket, issued, answer.link);
+  const ticket = new Ticket(caller, issued.ticket, issued);
   if (!waits) return ticket;
   try {
     const result = await ticket.result({ timeout: leftMs(options, began), signal: options.signal });
@@ -106,7 +109,7 @@ export async function submit(
   }
 }
 
-/** Posts a job, and posts a keyed part again each time that its job starts over. */
+/** Awaits a job in memory, and posts a keyed part again each time that its job starts over. */
 async function post(
   caller: Caller,
   queue: string,
@@ -130,10 +133,9 @@ function callOf(caller: Caller, queue: string, body: Body, options: SubmitOption
   const limits = { timeout: toMs(options.timeout), deadline: toMs(options.deadline) };
   const firstLimitMs = Math.min(limits.timeout ?? Infinity, limits.deadline ?? Infinity);
   const isKeyed = key !== undefined;
-  const waitsForWorker = wait || (isKeyed && (body.length ?? Infinity) > BUFFERED_PART_BYTES_MAX);
   let kind: Call["kind"] = "short";
   // The parts in flight would wait for those beyond the limit.
-  if (waitsForWorker) kind = isKeyed ? "unlimited" : "result";
+  if (wait) kind = isKeyed ? "unlimited" : "result";
   return {
     method: "POST",
     path: `/v1/queues/${segment(queue)}/jobs`,
@@ -148,7 +150,7 @@ function callOf(caller: Caller, queue: string, body: Body, options: SubmitOption
     },
     limits,
     body,
-    timeoutMs: waitsForWorker ? (limits.timeout ?? Infinity) : caller.timeoutMs,
+    timeoutMs: wait ? (limits.timeout ?? Infinity) : caller.timeoutMs,
     patienceMs: firstLimitMs,
     queuedMsMax: firstLimitMs,
     kind,
@@ -156,7 +158,7 @@ function callOf(caller: Caller, queue: string, body: Body, options: SubmitOption
     destination: isKeyed
       ? undefined
       : `queue ${group === undefined ? (priority ?? 0) : 0} ${queue}`,
-    isOrdered: !waitsForWorker,
+    isOrdered: !wait,
     // A job that has been rescheduled or frees its id would be stored again once it has run.
     isRepeatable: Boolean(id) && !options.reschedule && !options.freeId,
     signal,

@@ -4,7 +4,7 @@ import { type Call, parse, segment } from "./call.js";
 import type { Caller } from "./caller.js";
 import { type Duration, toMs } from "./durations.js";
 import { hasType, JobFailed, MayHaveArrived, RolecastError, Unreachable } from "./errors.js";
-import type { Answer, Link } from "./link.js";
+import type { Answer } from "./link.js";
 import { checkType } from "./options.js";
 import { Received } from "./payload.js";
 import { Retry } from "./retry.js";
@@ -32,7 +32,7 @@ export interface JobStatus {
 
 /** A ticket or the state of its job, in the node's JSON. */
 export interface WireTicket {
-  ticket: number | string;
+  ticket: string;
   state: JobState;
   phase?: JobPhase;
   attempt?: number;
@@ -49,7 +49,7 @@ export class Result extends Received {
   readonly node: string;
   /** How many attempts it took. */
   readonly attempts: number;
-  /** With `keep` and `id`: whether it is the result of an earlier job with that id. */
+  /** With `id`: whether it is the result of an earlier job with that id. */
   isDuplicate: boolean;
 
   constructor({ body, headers }: Answer) {
@@ -68,12 +68,12 @@ const LOOK_EVERY_MS = 5000;
 const LAST_LOOK_MS = 5000;
 /** The errors of a lookup that say nothing about the job. */
 const NO_OUTCOMES = new Set(["foreign", "busy", "closed", "no-keepers", "no-quorum"]);
-const OUTCOMES = new Set(["failed", "expired", "result-dropped", "send-again", "gone"]);
+const OUTCOMES = new Set(["failed", "expired", "result-dropped", "gone"]);
 
-/** A job that waits at a node or with the keepers. */
+/** A kept job, whose result can be fetched later. */
 export class Ticket {
-  /** `Mesh.ticket` finds the job by this: a number at the same node, a kept job's text at any. */
-  readonly id: number | string;
+  /** `Mesh.ticket` finds the job by this text, at any node. */
+  readonly id: string;
   /** Whether `submit` found a kept job with the same `id`, whose ticket this is. */
   readonly isDuplicate: boolean;
   /** If so: how far that job had come. */
@@ -81,20 +81,17 @@ export class Ticket {
   /** With `replace` or `reschedule`: how many stored jobs this one has replaced. */
   readonly replaced: number;
   readonly #caller: Caller;
-  /** The way to the only node that knows a job which is not kept. */
-  readonly #via: Link | undefined;
   readonly #path: string;
   readonly #patienceMs: number;
 
-  constructor(caller: Caller, id: number | string, issued?: WireTicket, link?: Link) {
-    checkType("the id of a ticket", id, "number or string");
-    this.id = /^\d+$/.test(String(id)) ? Number(id) : id;
+  constructor(caller: Caller, id: string, issued?: WireTicket) {
+    checkType("the id of a ticket", id, "string");
+    this.id = id;
     this.isDuplicate = issued?.duplicate ?? false;
     this.duplicateOf = issued?.duplicate && issued.phase ? statusOf(issued) : undefined;
     this.replaced = issued?.replaced ?? 0;
     this.#caller = caller;
-    this.#via = typeof this.id === "number" ? link : undefined;
-    this.#path = `/v1/tickets/${segment(String(id))}`;
+    this.#path = `/v1/tickets/${segment(id)}`;
     this.#patienceMs = issued ? Infinity : caller.workerPatienceMs;
   }
 
@@ -143,7 +140,7 @@ export class Ticket {
       if (answer.status !== 202) return "done";
       return parse<WireTicket>(answer).state === "running" ? "running" : "waiting";
     } catch (error) {
-      if (!this.#isOutcome(error)) throw error;
+      if (!isOutcome(error)) throw error;
       if (error.phase === "cancelled") return "failed";
       if (error.type === "gone") throw error;
       return error.type === "result-dropped" ? "done" : "failed";
@@ -167,23 +164,16 @@ export class Ticket {
       const { attempts, node } = new Result(answer);
       return { phase: "done", attempt: attempts, node };
     } catch (error) {
-      if (!this.#isOutcome(error)) throw error;
+      if (!isOutcome(error)) throw error;
       if (!(error instanceof JobFailed)) return known;
       return { phase: known.phase, attempt: error.attempts, lastError: error.reason };
     }
   }
 
-  /** Cancels the job and deletes the ticket. It returns whether that came before the job was done. */
+  /** Cancels the job, or removes its result. It returns whether that came before the job was done. */
   async cancel({ signal }: Abortable = {}): Promise<boolean> {
     try {
-      const call = {
-        method: "DELETE",
-        path: this.#path,
-        isRepeatable: true,
-        via: this.#via,
-        needsNode: true,
-        signal,
-      } as const;
+      const call = { method: "DELETE", path: this.#path, isRepeatable: true, signal } as const;
       return (await this.#caller.call(call)).headers.get("rolecast-cancelled") !== "false";
     } catch (error) {
       if (hasType(error, "gone")) return false;
@@ -202,7 +192,7 @@ export class Ticket {
         ...look,
         limits: { wait },
         kind: "result",
-        destination: `tickets of ${String(this.id).replace(/@?\d+$/, "")}`,
+        destination: `tickets of ${this.id.replace(/@[^@]*$/, "")}`,
         queuedMsMax: Math.min(LOOK_EVERY_MS, leftMs),
       });
     } catch (error) {
@@ -213,7 +203,7 @@ export class Ticket {
 
   /** Returns when to ask again. It throws an error that is the job's outcome or that will last. */
   #pauseAfter(error: RolecastError, retry: Retry): number {
-    if (this.#isOutcome(error)) throw asOutcome(error);
+    if (isOutcome(error)) throw asOutcome(error);
     try {
       return retry.pauseForNode(error);
     } catch {
@@ -228,32 +218,22 @@ export class Ticket {
       try {
         return await this.#caller.call(call);
       } catch (error) {
-        if (this.#isOutcome(error)) throw asOutcome(error);
+        if (isOutcome(error)) throw asOutcome(error);
         await sleep(retry.pauseAfter(ofQuestion(error)), call.signal);
       }
     }
   }
 
   #lookup(signal: AbortSignal | undefined): Call {
-    return {
-      method: "GET",
-      path: this.#path,
-      limits: { wait: 0 },
-      patienceMs: 0,
-      via: this.#via,
-      needsNode: true,
-      signal,
-    };
+    return { method: "GET", path: this.#path, limits: { wait: 0 }, patienceMs: 0, signal };
   }
+}
 
-  /** Says whether the error of a lookup is how the job ended, and not trouble in asking. */
-  #isOutcome(error: unknown): error is RolecastError & { status: number } {
-    if (!(error instanceof RolecastError) || error.status === undefined) return false;
-    if (NO_OUTCOMES.has(error.type)) return false;
-    if (error.phase !== undefined || OUTCOMES.has(error.type)) return true;
-    // A node asks no other node about the jobs in its own memory.
-    return typeof this.id === "number" && error.status >= 500;
-  }
+/** Says whether the error of a lookup is how the job ended, and not trouble in asking. */
+function isOutcome(error: unknown): error is RolecastError & { status: number } {
+  if (!(error instanceof RolecastError) || error.status === undefined) return false;
+  if (NO_OUTCOMES.has(error.type)) return false;
+  return error.phase !== undefined || OUTCOMES.has(error.type);
 }
 
 /** Makes an error about a job that exists, which must not invite submitting the job again. */
@@ -262,7 +242,7 @@ export function asUnknown(error: RolecastError): RolecastError {
 }
 
 function asOutcome(error: RolecastError): RolecastError {
-  // The job may have run before the node forgot it.
+  // The job may have run before the keepers forgot it.
   return error.type === "gone" ? asUnknown(error) : error;
 }
 

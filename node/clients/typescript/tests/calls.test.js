@@ -356,7 +356,7 @@ test("a call that has always ignored unknown options warns of them", async (t) =
   const url = await mockNode(t, (_, response) => sendJson(response, { messages: [], next: null }));
   const mesh = new Mesh({ url, onWarning: (message) => warnings.push(message.split(":")[0]) });
   await mesh.visitorToken(["chat"], { expiresIn: "1m" });
-  await mesh.ticket(1).result({ timeoutMs: 5 });
+  await mesh.ticket("a@1").result({ timeoutMs: 5 });
   await mesh.kept("orders").read({ since: "1h" }).next();
   assert.deepEqual(warnings, [
     'visitorToken has no option "expiresIn"',

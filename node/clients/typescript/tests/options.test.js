@@ -34,7 +34,7 @@ test("an option of the wrong type is refused", async (t) => {
     }
   }
   await assert.rejects(mesh.send("chat", "x", { keep: ["1h"] }), /a duration is/);
-  assert.throws(() => mesh.ticket(undefined), /the id of a ticket/);
+  assert.throws(() => mesh.ticket(17), /the id of a ticket/);
   assert.deepEqual(calls, []);
   await mesh.send("chat", "x", { id: undefined, site: null });
 });

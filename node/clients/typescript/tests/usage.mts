@@ -13,7 +13,7 @@ for await (const message of await mesh.listen("orders:*"))
   console.log(message.role, message.json());
 console.log((await mesh.request("pricing", "17 shoes", { timeout: 2000, signal })).text());
 await mesh.work("mail", async (job) => send(job.json(), job.signal), { atOnce: 8 });
-(await mesh.submit("mail", order, { keep: "7d", wait: false })) satisfies Ticket;
+(await mesh.submit("mail", order, { id: "order-17", wait: false })) satisfies Ticket;
 (await mesh.submit("mail", order)) satisfies Result;
 (await mesh.own("scheduler", async ({ fence, signal }) => lead(fence, signal))) satisfies string;
 

@@ -47,9 +47,9 @@ if TYPE_CHECKING:
 
 
 class Ticket(BaseTicket):
-    """A job that waits at a node; `rolecast.Ticket` describes the methods."""
+    """A kept job; `rolecast.Ticket` describes the methods."""
 
-    def __init__(self, caller: Caller, id: int | str) -> None:
+    def __init__(self, caller: Caller, id: str) -> None:
         super().__init__(caller.endpoint, id)
         self._caller = caller
 
@@ -66,7 +66,7 @@ class Ticket(BaseTicket):
         return await self._caller.run(self._status())
 
     async def cancel(self) -> bool:
-        """Cancel the job and forget the ticket; say whether that came before the job was done."""
+        """Cancel the job, or remove its result; say whether that came before the job was done."""
         return await self._caller.run(self._cancel())
 
 
@@ -288,15 +288,15 @@ class Mesh(BaseMesh):
         wait: bool = True,
         **options: Unpack[JobOptions],
     ) -> Result | Ticket:
-        """Have a job done, and wait for its result; with `wait=False`, give a ticket for it."""
+        """Have a job done, and wait for its result; with `wait=False`, store it and give a ticket."""
         check_types(wait=wait)
         job = Submission.of(queue, payload, options)
         if wait:
             return await self._caller.run(job.result(self._endpoint))
         return await self._caller.run(job.ticket(self._endpoint, self.ticket))
 
-    def ticket(self, id: int | str) -> Ticket:
-        """Give the ticket with this id: one of this node, or of a kept job. The node is not asked."""
+    def ticket(self, id: str) -> Ticket:
+        """Give the ticket with this id, which works at every node. The node is not asked."""
         return Ticket(self._caller, id)
 
     @overload
