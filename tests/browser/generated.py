@@ -114,7 +114,7 @@ def check_claim(client: Client, stack: ExitStack, url: str) -> None:
 
 
 def check_jobs(client: Client) -> None:
-    def submitted() -> int | str:
+    def submitted() -> str:
         answer = submit.sync("resize", client=client, body=file(BINARY), wait="0")
         return expect(models.Ticket, answer).ticket
 
@@ -139,7 +139,9 @@ def check_jobs(client: Client) -> None:
     same((failed.reason, failed.attempts), ("no photo", 1))
 
     part = submit.sync("merge", client=client, wait="0", key="k", parts=2, part="a")
-    ticket = expect(models.Ticket, part).ticket
+    same(expect(models.Problem, part).status, 400)
+
+    ticket = submitted()
     same(cancel_ticket.sync(ticket, client=client), None)
     same(expect(models.Problem, follow_ticket.sync(ticket, client=client)).status, 404)
     passed("the client submits, takes and ends jobs, and follows and cancels tickets")

@@ -74,10 +74,6 @@ def check_search(browser: Browser, call: Call, ticket: str) -> None:
     browser.click("#found-jobs .remove")
     browser.confirm()
     browser.shows("#job-outcome", "Cancelled the job print@")
-
-    number = call("POST v1/queues/scan/jobs?wait=0", status=202)["ticket"]
-    find(browser, str(number), "waiting")
-    expect("the queue without a worker", call("GET v1/queues/scan")["waiting"], 1)
     passed("the page finds a job by its id or ticket, and cancels a consumer's message")
 
 

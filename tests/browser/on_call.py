@@ -128,7 +128,8 @@ def cause_trouble(api: Api, mesh: Mesh) -> dict[str, str]:
     api.call("POST v1/queues/mail/take?wait=60")
     tickets["reminder"] = api.call(f"{mail}&id=reminder&delay=30m", status=202)["ticket"]
     api.call("POST v1/queues/invoices/jobs?keep=1h&wait=0", status=202)
-    api.call("POST v1/queues/invoices/jobs?wait=0", status=202)
+    # A job stays in memory for as long as its request is open.
+    request(api.stack, api.url, "POST v1/queues/invoices/jobs", fields=api.fields)
     api.call("POST v1/queues/later/jobs?keep=1h&wait=0&delay=30m", status=202)
     api.call("POST v1/roles/orders/messages?keep=1h")
     api.call("POST v1/queues/orders/take?as=billing&wait=60")

@@ -151,7 +151,7 @@ def check_paused_reader(stack: ExitStack, url: str) -> None:
 def check_long_headers(stack: ExitStack, url: str) -> None:
     """A job's headers pass at their full length, in both directions."""
     fields = {f"Rolecast-Header-h{number:02}": "x" * 253 for number in range(32)}
-    body_of(request(stack, url, "POST v1/queues/mail/jobs?wait=0", fields=fields), 202)
+    request(stack, url, "POST v1/queues/mail/jobs", fields=fields)
     accept = {"Accept": "application/octet-stream"}
     take = request(stack, url, "POST v1/queues/mail/take?wait=60", fields=accept)
     job = take.getresponse()

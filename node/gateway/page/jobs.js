@@ -1,6 +1,6 @@
 // The jobs of the open queue, the search for one job, and cancelling or deleting a job.
 
-import { call, intervalFor, Problem, pollSoon, QUEUES_MS, read } from "./api.js";
+import { call, intervalFor, pollSoon, QUEUES_MS, read } from "./api.js";
 import { button, byId, element, fieldById, follow, say, set } from "./dom.js";
 import { count, duration, numberOf, shortened } from "./format.js";
 import { deleteDeadLetter, payloadElements, tracebackElements } from "./kept.js";
@@ -111,7 +111,7 @@ function jobLine() {
     phase.className = { running: "good", done: "good", retrying: "warning", failed: "bad" }[job.phase] ?? "";
     say(name, [job.name, job.ticket].filter(Boolean).join(" "));
     const facts = [
-      job.isFound && job.queue && `in ${queueName(job.queue)}`,
+      job.isFound && `in ${queueName(job.queue)}`,
       job.attempt && `${job.phase === "running" ? "attempt" : "after attempt"} ${job.attempt}`,
       job.node && `at ${nameAndHost(job.node)}`,
       job.due_in_ms != null && `due in ${duration(job.due_in_ms)}`,
@@ -121,7 +121,7 @@ function jobLine() {
     say(state, facts.filter(Boolean).join(", "));
     say(error, shortened(job.last_error ?? "", ERROR_CHARS_MAX).trimEnd());
     inspect.hidden = !job.ticket || job.isFound;
-    const action = UNFINISHED.includes(job.phase) ? "Cancel" : job.phase === "failed" && job.queue ? "Delete" : "";
+    const action = UNFINISHED.includes(job.phase) ? "Cancel" : job.phase === "failed" ? "Delete" : "";
     say(remove, job.ticket ? action : "");
     set(remove, { "aria-label": `${action} ${job.ticket}` });
   };
@@ -156,8 +156,6 @@ async function refreshFound() {
       if (asked !== search.asked) return;
       for (const job of jobs) lines.push(foundLine(job, await contentOf(job)));
     }
-    if (lines.length === 0 && /^\d+$/.test(id))
-      lines.push(...(await jobsInMemory(id)).map((job) => foundLine(job, [])));
     if (queues.length > SEARCHED_QUEUES_MAX)
       note = `Searched ${SEARCHED_QUEUES_MAX} of ${count(queues.length)} queues. Filter them to search others.`;
     else if (lines.length === 0)
@@ -190,16 +188,6 @@ export function matchesFilter(queue) {
   return words.every((word) => queueName(queue).toLowerCase().includes(word));
 }
 
-/** A job that is not kept has a number as its ticket, which only the node that has issued it knows. */
-async function jobsInMemory(ticket) {
-  try {
-    return [{ ...(await read(`v1/tickets/${ticket}/status`)), ticket }];
-  } catch (error) {
-    if (error instanceof Problem && [400, 404].includes(error.status)) return [];
-    throw error;
-  }
-}
-
 function foundLine(job, content) {
   const { root, update } = jobLine();
   update({ ...job, isFound: true });
@@ -224,7 +212,7 @@ async function contentOf(job) {
 /** @param {Job} job */
 async function removeJob(job) {
   const outcome = byId("job-outcome");
-  const role = roleOfQueue(job.queue ?? "");
+  const role = roleOfQueue(job.queue);
   const done =
     job.phase === "failed" ? deleteDeadLetter(role, positionOf(job), outcome) : cancelJob(job, role, outcome);
   await done;
@@ -247,7 +235,7 @@ async function cancelJob(job, role, outcome) {
 
 /** A ticket stands for the job of the consumer `default`, so the message of another consumer is purged. */
 async function cancel(job, role) {
-  if (job.queue && job.queue !== role) {
+  if (job.queue !== role) {
     const path = `v1/kept/${encodeURIComponent(role)}/purge?position=${positionOf(job)}`;
     return (await (await call(path, { method: "POST" })).json()).purged > 0;
   }

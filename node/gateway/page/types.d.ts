@@ -67,8 +67,7 @@ interface QueueSample {
 }
 
 interface Job {
-  /** A job that was found by a ticket of this node has none. */
-  queue?: string;
+  queue: string;
   phase: string;
   last_error?: string;
   ticket: string | null;
