@@ -3,15 +3,15 @@
 import asyncio
 from dataclasses import replace
 
-from capped import OFFERED, Mesh, check_finding, check_refusal, check_status, shares
+from capped import OFFERED, Mesh, check_finding, check_refusal, check_status, shares, until
 from harness import Failure, Node
-from wire import Http
+from wire import Http, Submitter
 
 BATCH = 5_000
 
 
 async def large_jobs(mesh: Mesh) -> str:
-    return await _jobs(mesh, 500_000)
+    return await _jobs(mesh, 300_000)
 
 
 async def small_jobs(mesh: Mesh) -> str:
@@ -20,29 +20,35 @@ async def small_jobs(mesh: Mesh) -> str:
 
 async def _jobs(mesh: Mesh, size: int) -> str:
     node = mesh.start()
-    numbers = iter(range(OFFERED // size))
-    accepted: set[int] = set()
+    client = await Submitter.open(node)
+    waiting = {}
 
-    async def submit() -> None:
-        http = Http(node)
-        for number in numbers:
-            answer = await http.post("/v1/queues/stopped/jobs?wait=0", _payload(number, size))
-            if answer.status == 202:
-                accepted.add(number)
-            else:
-                check_refusal(answer)
+    def has_settled() -> bool:
+        unanswered = sum(not answer.done() for answer in answers)
+        return node.call("GET /v1/queues/stopped").json()["waiting"] == unanswered
 
-    await asyncio.gather(*(submit() for _ in range(8)))
+    answers = [await client.submit("stopped", _payload(n, size)) for n in range(OFFERED // size)]
+    await until(has_settled, "each job to wait or to be refused")
+    for number, answer in enumerate(answers):
+        if answer.done():
+            check_refusal(answer.result())
+        else:
+            waiting[number] = answer
     await check_finding(node, "jobs")
     full = shares(node)
-    http = Http(node)
-    check_status(await http.post("/v1/queues/other/jobs?wait=0", _payload(0, size)), 202)
-    await _drain(node, "other/take/batch?", {0})
-    count = len(accepted)
-    await _drain(node, "stopped/take/batch?", accepted)
+
+    async def check_job(queue: str) -> None:
+        answer = await client.submit(queue, _payload(0, size))
+        await _drain(node, f"{queue}/take/batch?", {0})
+        check_status(await answer, 200)
+
+    await check_job("other")
+    await _drain(node, "stopped/take/batch?", set(waiting))
+    for answer in waiting.values():
+        check_status(await answer, 200)
     await check_finding(node, None)
-    check_status(await http.post("/v1/queues/stopped/jobs?wait=0", _payload(0, size)), 202)
-    return f"{count} jobs fit, {full}"
+    await check_job("stopped")
+    return f"{len(waiting)} jobs fit, {full}"
 
 
 async def kept_groups(mesh: Mesh) -> str:

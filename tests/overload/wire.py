@@ -7,13 +7,15 @@ import struct
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Self
 
 from harness import HOST, Node
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
-HELLO, CALL, RESPONSE, BATCH, CREDIT, PING, PONG = 1, 2, 3, 4, 7, 8, 9
+HELLO, CALL, RESPONSE, BATCH, CONTINUATION, CREDIT, PING, PONG = 1, 2, 3, 4, 5, 7, 8, 9
+MORE = 128
+PIECE_BYTES = 65_000
 
 
 @dataclass(frozen=True)
@@ -95,11 +97,11 @@ class Session:
         self._frames = b""
         self._calls = 0
 
-    @staticmethod
-    async def open(node: Node, token: str | None = None) -> "Session":
+    @classmethod
+    async def open(cls, node: Node, token: str | None = None) -> Self:
         fields = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
         fields += "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
-        session = Session(await _get(node, "/v1/connection", fields, 101))
+        session = cls(await _get(node, "/v1/connection", fields, 101))
         session._send(HELLO, 0, json.dumps({"protocol": 1, "token": token}).encode())
         await session._expect(HELLO)
         return session
@@ -127,20 +129,60 @@ class Session:
     async def _expect(self, wanted: int) -> bytes:
         began = time.monotonic()
         while True:
-            if not self._frames:
-                length = (await self._reader.readexactly(2))[1]
-                if length > 125:
-                    extended = await self._reader.readexactly(2 if length == 126 else 8)
-                    length = int.from_bytes(extended, "big")
-                self._frames = await self._reader.readexactly(length)
-            kind, number, length = struct.unpack_from(">BII", self._frames)
-            content, self._frames = self._frames[9 : 9 + length], self._frames[9 + length :]
+            kind, _, content = await self._next_frame()
             if kind == wanted:
                 return content
-            if kind == PING:
-                self._send(PONG, number, b"")
-            elif content:
+            if content:
                 raise Refused(Answer(503, content, time.monotonic() - began))
+
+    async def _next_frame(self) -> tuple[int, int, bytes]:
+        """Return the kind, the id and the content of the next frame, which it answers if it is a ping."""
+        if not self._frames:
+            length = (await self._reader.readexactly(2))[1]
+            if length > 125:
+                extended = await self._reader.readexactly(2 if length == 126 else 8)
+                length = int.from_bytes(extended, "big")
+            self._frames = await self._reader.readexactly(length)
+        kind, number, length = struct.unpack_from(">BII", self._frames)
+        content, self._frames = self._frames[9 : 9 + length], self._frames[9 + length :]
+        if kind == PING:
+            self._send(PONG, number, b"")
+        return kind, number, content
+
+
+class Submitter(Session):
+    """A client that waits for many jobs, which therefore stay in its node's memory."""
+
+    def __init__(self, streams: Streams) -> None:
+        super().__init__(streams)
+        self._open: dict[int, tuple[float, asyncio.Future[Answer]]] = {}
+        self._reading: asyncio.Task[None] | None = None
+
+    async def submit(self, queue: str, payload: bytes) -> asyncio.Future[Answer]:
+        """Send a job that needs no credit, and return the future of its result or refusal."""
+        self._reading = self._reading or asyncio.create_task(self._read_answers())
+        self._calls += 1
+        answer = asyncio.get_running_loop().create_future()
+        self._open[self._calls] = time.monotonic(), answer
+        call = (
+            f"POST /v1/queues/{queue}/jobs\ncontent-length: {len(payload)}\n\n".encode() + payload
+        )
+        for start in range(0, len(call), PIECE_BYTES):
+            end = start + PIECE_BYTES
+            kind = (CONTINUATION if start else CALL) + (MORE if end < len(call) else 0)
+            self._send(kind, self._calls, call[start:end])
+        await self._writer.drain()
+        # Without congestion, `drain` would never let the answers be read.
+        await asyncio.sleep(0)
+        return answer
+
+    async def _read_answers(self) -> None:
+        while True:
+            kind, number, content = await self._next_frame()
+            if kind == RESPONSE:
+                began, answer = self._open.pop(number)
+                head, _, body = content.partition(b"\n\n")
+                answer.set_result(Answer(int(head[:3]), body, time.monotonic() - began))
 
 
 async def _connect(node: Node) -> Streams:

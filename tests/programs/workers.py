@@ -267,13 +267,14 @@ def test_a_ticket_outlives_the_instance_that_asked_for_it(machine: Machine) -> N
         "one",
         """call() { curl -s --noproxy '*' -H "Authorization: Bearer $ROLECAST_TOKEN" "$@"; }
 if test -s ticket; then
-    call "$ROLECAST_URL/v1/tickets/$(tr -dc 0-9 <ticket)?wait=60" >result
+    call "$ROLECAST_URL/v1/tickets/$(grep -o "later@[0-9a-z-]*" ticket)?wait=60" >result
 else
     call -d hello "$ROLECAST_URL/v1/queues/later/jobs?wait=0" >ticket
 fi
 exec sleep 600""",
     )
-    machine.configure('[program.web]\ncommand = ["./one"]\nreplace = "stop-first"\n')
+    keeper = 'elector = "1/1"\nstore = "kept"\n'
+    machine.configure(keeper + '[program.web]\ncommand = ["./one"]\nreplace = "stop-first"\n')
     machine.start_daemon()
     ticket, result = machine.folder / "ticket", machine.folder / "result"
     eventually(lambda: ticket.exists() and ticket.read_text())
