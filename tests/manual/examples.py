@@ -247,7 +247,7 @@ def background_jobs(reader: Reader) -> None:
     reader.save("python")
     reader.paste()
 
-    # This worker's outage would use up the default of three attempts.
+    # The default attempts outlast this worker's outage.
     reader.terminal.run("kill $(jobs -p); wait")
     reader.terminal.run(
         "rolecast work mail --with 'test $ROLECAST_ATTEMPT -gt 3 && printf recovered' &"
