@@ -2,6 +2,7 @@
 //!
 //! One of a queue's workers is its dispatcher ([`rolecast_queue`]): clients report their waiting jobs, workers report their free slots, and the dispatcher matches them.
 //! Each job goes straight from its client to its worker, as a request, and its client keeps it until it is done.
+//! Kept jobs bypass the dispatcher: a worker pulls them from the keepers' leader (`worker/kept.rs`).
 //! This layer sends and receives with the public API, and takes everything else from [`Core`].
 //!
 //! What follows an attempt is decided by the job's [`Lifecycle`](rolecast_queue::Lifecycle); these files carry its inputs and outputs.

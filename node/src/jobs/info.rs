@@ -30,7 +30,7 @@ const QUEUES_MAX: usize = 10_000;
 pub struct QueueInfo {
     /// The queue's name.
     pub name: String,
-    /// How many jobs wait for a worker.
+    /// How many jobs wait for a worker in memory; see [`all_waiting`](Self::all_waiting).
     pub waiting: u64,
     /// How long the oldest of them has waited.
     pub oldest: Duration,

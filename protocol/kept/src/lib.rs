@@ -18,7 +18,7 @@
 //! | --- | --- |
 //! | `message.rs` | the encoding of messages and batches, on the wire and on disk |
 //! | `query.rs` | the queries of clients, and their replies |
-//! | `lease.rs` | what workers report about their attempts |
+//! | `lease.rs` | what workers report about their attempts, and the answers to their pulls |
 //! | `keeper/early_start.rs` | a job that begins with the sync that stores it |
 //! | `ticket.rs`, `keeper/tickets.rs` | the text that names a job, and the time in it |
 //! | `budget.rs`, `tally.rs` | how much work a turn may do, and a count by which checks see that |
@@ -35,6 +35,7 @@
 //! | `keeper/admission.rs` | which workers may take a consumer's messages |
 //! | `keeper/index.rs` | which messages could start, and what the others wait for |
 //! | `keeper/scheduler.rs` | which of those a consumer gets next |
+//! | `keeper/workers.rs`, `keeper/pulls.rs` | which worker gets each of them, and how its pull is answered |
 //! | `keeper/attempts.rs`, `keeper/ending.rs` | how their attempts begin and end in the log |
 //! | `keeper/leases.rs` | how long those attempts last |
 //! | `keeper/peers.rs`, `keeper/contact.rs` | which peer holds each seat, and the reports that keepers exchange |

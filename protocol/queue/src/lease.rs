@@ -1,6 +1,6 @@
 //! The lease under which a worker runs an attempt of a kept job.
 //!
-//! The keepers' leader answers a worker's [`Pull`] with jobs and their [`LeaseTerms`]. The worker then claims the attempt, renews the lease and reports the outcome, each with [`News`].
+//! The keepers' leader answers a worker's [`Pull`] with jobs and their [`LeaseTerms`]. The worker then claims the attempt if the terms require that, renews the lease and reports the outcome, each with [`News`].
 //! Whichever keeper leads at that time answers with a [`Verdict`].
 
 use std::ops::RangeInclusive;

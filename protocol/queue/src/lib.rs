@@ -10,6 +10,8 @@
 //! Only a job's client decides where it runs, so a job never runs twice at the same time, even while there are several dispatchers.
 //! A worker accepts no more jobs than it has slots, whatever a dispatcher grants.
 //!
+//! A **kept job** needs no dispatcher: its worker sends a [`Pull`] to the keepers' leader.
+//!
 //! A **keyed job** is one to which many clients send parts; `keys.rs` says how they all find the same worker.
 
 mod activity;

@@ -2,7 +2,7 @@
 //!
 //! A keeper applies whatever was committed, so its index is bounded where sends are admitted: see `space.rs`.
 //! An index that fills the node's limit refuses sends at all keepers. One that lacks memory only because of the node's other work is treated like a full disk.
-//! The windows of the consumers shrink as the memory fills, but never so far that a store cannot drain.
+//! The consumers read fewer messages at a time as the memory fills, but never so few that a store cannot drain.
 //! A consumer may begin on a backlog that is already stored. While memory is short, it looks only so far ahead among the grouped messages.
 
 use super::Keeper;
@@ -30,7 +30,7 @@ impl Keeper {
         self.store.memory_allowance = allowance;
         self.store.memory_limit = limit;
         self.store.memory_room = allowance.saturating_sub(used);
-        // A follower counts what it would need as the leader. The last eighth is left to the windows, and to the sends that are on their way.
+        // A follower counts what it would need as the leader. The last eighth is left to the schedulers, and to the sends that are on their way.
         let needed = needed_bytes(size) + ENTRY_BYTES * paused;
         self.store.is_index_full = needed > limit / 8 * 7;
         self.store.is_memory_short = needed.max(used - windows) > allowance / 8 * 7;

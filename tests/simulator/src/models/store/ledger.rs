@@ -1,7 +1,7 @@
 //! Feeds what clients and workers see to the checker of kept messages, and says what the faults of the scenario `store` excuse.
 //!
 //! The ledger knows nothing of the keepers. Where it cannot know what has happened, such as a purge without a reply, it allows both.
-//! The ledger itself checks the last message of a key, the lists of dead letters, and retractions.
+//! The ledger itself checks the last message of a key, and the lists of dead letters.
 //! An attempt's source is the number of the leader's feed that has delivered it.
 
 use std::collections::{BTreeMap, BTreeSet};
