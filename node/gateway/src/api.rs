@@ -268,8 +268,9 @@ impl Api {
         tenant: Option<Tenant>,
     ) -> Self {
         let base_path = public_url.as_ref().map_or("", PublicUrl::path).to_owned();
+        let memory = node.memory().clone();
         let arrivals = Arc::new(Arrivals::new(
-            node.memory().clone(),
+            memory.clone(),
             losses,
             tenant.clone(),
             base_path,

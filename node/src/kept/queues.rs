@@ -121,7 +121,7 @@ impl Queue {
     ///
     /// # Errors
     /// The queue's name is invalid, or the keepers do not answer.
-    pub async fn job(&self, id: impl Into<String>) -> Result<Option<JobInfo>, KeptError> {
+    pub async fn find_job(&self, id: impl Into<String>) -> Result<Option<JobInfo>, KeptError> {
         let (mut found, _) = self.find_jobs(JobSelection::Named(id.into())).await?;
         Ok(found.pop())
     }

@@ -50,7 +50,7 @@ pub(crate) fn run(args: &JobsArgs, output: &Output) -> Result<(), Failure> {
         let queue = node.queue(&args.queue);
         let jobs = async {
             match &args.id {
-                Some(id) => queue.job(id).await.map(Vec::from_iter),
+                Some(id) => queue.find_job(id).await.map(Vec::from_iter),
                 None => queue.jobs().await,
             }
         };

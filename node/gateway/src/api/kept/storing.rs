@@ -338,7 +338,7 @@ impl Api {
 
     pub(crate) async fn ticket_status(&self, call: Call<'_>) -> ApiResult {
         let _caller = self.admit_caller()?;
-        let ticket = self.node.ticket(&call.names[0]);
+        let ticket = self.node.ticket(&*call.names[0]);
         let status = self.ask_keepers(PATIENCE, ticket.job_status()).await?;
         Ok(object(&Progress::from(&status)))
     }
@@ -347,7 +347,7 @@ impl Api {
     pub(crate) async fn cancel_ticket(&self, call: Call<'_>) -> ApiResult {
         use KeptError::{Dead, Expired, ResultDropped};
         let _caller = self.admit_caller()?;
-        let ticket = self.node.ticket(&call.names[0]);
+        let ticket = self.node.ticket(&*call.names[0]);
         // Reading first tells an unknown ticket, or absent keepers, from a job that has merely ended.
         match self.ask_keepers(PATIENCE, ticket.try_result()).await {
             Ok(_) | Err(Dead { .. } | Expired | ResultDropped) => {
