@@ -7,7 +7,6 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, MutexGuard, Weak};
 use std::task::{Context, Poll};
@@ -345,7 +344,9 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
                             }
                         }
                     }
-                    if queries_in_flight == 0 {
+                    // The dispatcher holds a granted slot for this client until it is returned.
+                    let has_unused = !returned.is_empty() || !returned_by_suspects.is_empty();
+                    if queries_in_flight == 0 || has_unused {
                         break;
                     }
                     // The pending query may list only the jobs that have just left, and then no grant answers it.
@@ -746,11 +747,7 @@ pub(super) struct QueuedJob {
 }
 
 impl QueuedJob {
-    /// Waits for a slot; `None` if the node is closed. Cancel safe.
-    pub(super) async fn wait(&mut self) -> Option<Box<Slot>> {
-        poll_fn(|cx| self.poll_slot(cx)).await
-    }
-
+    /// Polls for a slot; `None` if the node is closed.
     pub(super) fn poll_slot(&mut self, cx: &mut Context<'_>) -> Poll<Option<Box<Slot>>> {
         Pin::new(&mut self.slot_receiver).poll(cx).map(Result::ok)
     }
