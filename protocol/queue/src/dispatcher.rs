@@ -437,7 +437,7 @@ impl Dispatcher {
             let started = report
                 .started_kept
                 .saturating_sub(known.report.started_kept);
-            self.rate_limiter.take_many(now, started);
+            self.rate_limiter.take_many(known.reported_at, now, started);
         }
         let mut ended = 0;
         self.update_worker(id, |worker| {

@@ -61,12 +61,15 @@ impl RateLimiter {
         self.last = Some(due.max(now));
     }
 
-    /// Counts jobs that have started under another limiter of the same queue.
-    pub fn take_many(&mut self, now: Time, count: u64) {
+    /// Counts jobs that have started under another limiter of the same queue, since an earlier count.
+    ///
+    /// More than the rate allows for that time have started before the limit was set, and do not count.
+    pub fn take_many(&mut self, since: Time, now: Time, count: u64) {
         if let Some(further) = count.checked_sub(1) {
             self.take(now);
             let further = u32::try_from(further).unwrap_or(u32::MAX);
-            let debt = self.interval().saturating_mul(further).min(INTERVAL_MAX);
+            let debt = self.interval().saturating_mul(further);
+            let debt = debt.min(now.since(since) + BURST_TOLERANCE);
             self.last = self.last.map(|last| last + debt);
         }
     }
@@ -118,6 +121,15 @@ impl Throughput {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn jobs_from_before_a_limit_do_not_hold_the_queue_up() {
+        let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
+        let mut rate_limiter = RateLimiter::default();
+        rate_limiter.replace(None, Some(Duration::from_secs(1)));
+        rate_limiter.take_many(at(10), at(15), 25_000);
+        assert_eq!(rate_limiter.next(), at(21));
+    }
 
     #[test]
     fn no_more_jobs_begin_than_the_rate_allows() {

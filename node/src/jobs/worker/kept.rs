@@ -22,8 +22,11 @@ use crate::jobs::packet::{Address, JobHeader, KeptJob};
 
 /// A job that takes less is short. A worker holds jobs for so long without taking one.
 const HELD_AHEAD_FOR: Duration = Duration::from_millis(10);
-/// The most jobs that a worker holds ahead.
+/// A job that has been held for this long shows that the worker has slowed down. It goes back before its lease is first renewed.
+const HELD_AHEAD_MAX: Duration = Duration::from_millis(100);
+/// The most jobs that a worker holds ahead, and the size of their payloads at which it asks for no more.
 const AHEAD_MAX: u32 = 2_048;
+const AHEAD_BYTES: usize = 1 << 20;
 
 /// A keeper's word that it has jobs for a queue's workers, or may have soon.
 #[derive(Clone)]
@@ -60,7 +63,9 @@ pub(crate) struct PullContext {
 
 #[derive(Default)]
 pub(super) struct KeptJobs {
-    held: VecDeque<ReadyJob>,
+    held: VecDeque<HeldJob>,
+    /// The size of their payloads.
+    held_bytes: usize,
     /// When a job last arrived, became ready or was taken.
     moved_at: Option<Instant>,
     /// Whether the leader knew that the program is away when it handed these jobs out.
@@ -75,6 +80,11 @@ pub(super) struct KeptJobs {
     started_in_memory: u64,
     /// Whether it has a [`Puller`].
     is_pulling: bool,
+}
+
+struct HeldJob {
+    job: ReadyJob,
+    arrived_at: Instant,
 }
 
 /// How many short jobs have ended lately, not counting the time in which none ended.
@@ -116,7 +126,7 @@ impl Inner {
             && self.turns.allowance(Kind::Kept, self.at_once) > 0;
         // A job that waits for its claim holds up no job behind it.
         let mut held = self.kept.held.iter().take_while(|_| is_allowed);
-        held.position(|job| job.lease().is_some_and(Lease::may_begin))
+        held.position(|own| own.job.lease().is_some_and(Lease::may_begin))
     }
 
     pub(super) fn has_kept_jobs(&self) -> bool {
@@ -126,7 +136,9 @@ impl Inner {
     pub(super) fn take_kept(&mut self, now: Instant) -> Option<ReadyJob> {
         let index = self.next_kept()?;
         self.kept.moved_at = Some(now);
-        self.kept.held.remove(index)
+        let job = self.kept.held.remove(index)?.job;
+        self.kept.held_bytes -= job.content.payload.len();
+        Some(job)
     }
 
     pub(super) fn count_begun(&mut self, kind: Kind) {
@@ -152,7 +164,11 @@ impl Inner {
         match self.attention(now) {
             Attention::Waiting if have_slots => None,
             Attention::Away if have_slots && self.kept.is_for_away => Some(moved_at + HELD_FOR),
-            _ => Some(moved_at + HELD_AHEAD_FOR),
+            _ if have_slots => Some(moved_at + HELD_AHEAD_FOR),
+            _ => {
+                let arrived_at = self.kept.held.front()?.arrived_at;
+                Some((moved_at + HELD_AHEAD_FOR).min(arrived_at + HELD_AHEAD_MAX))
+            }
         }
     }
 }
@@ -234,13 +250,14 @@ impl Puller {
         let interval = inner.details.interval;
         let (turn_at, has_changed) = inner.turns.review(now, at_once, has_free_slot, interval);
         let returns_at = inner.returns_at(now);
-        let is_refused = inner.kept.held.front().is_some_and(ReadyJob::is_stopped);
+        let is_refused = (inner.kept.held.front()).is_some_and(|own| own.job.is_stopped());
         if is_refused || returns_at.is_some_and(|at| at <= now) {
             let held = std::mem::take(&mut inner.kept.held);
+            inner.kept.held_bytes = 0;
             inner.kept.pace = Pace::default();
             inner.turns.kept_waits = true;
             drop(inner);
-            held.into_iter().for_each(|job| self.0.refuse(job));
+            held.into_iter().for_each(|own| self.0.refuse(own.job));
             return turn_at;
         }
         let grace_at = inner.grace_ends_at().filter(|at| *at > now);
@@ -267,7 +284,10 @@ impl Puller {
         } else {
             0
         };
-        let prefetches = takes_jobs && !is_away && inner.details.interval.is_none();
+        let prefetches = takes_jobs
+            && !is_away
+            && inner.details.interval.is_none()
+            && inner.kept.held_bytes < AHEAD_BYTES;
         let ahead = if prefetches {
             inner.kept.pace.ahead()
         } else {
@@ -310,7 +330,11 @@ impl Puller {
             return jobs.into_iter().for_each(|job| self.0.refuse(job));
         }
         let now = Instant::now();
-        inner.kept.held.extend(jobs);
+        for job in jobs {
+            inner.kept.held_bytes += job.content.payload.len();
+            let arrived_at = now;
+            inner.kept.held.push_back(HeldJob { job, arrived_at });
+        }
         inner.kept.moved_at = Some(now);
         inner.kept.is_for_away = context.is_away;
         inner.expect_poll(now);

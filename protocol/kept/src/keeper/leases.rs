@@ -8,7 +8,7 @@ use std::io;
 
 use bytes::Bytes;
 use rolecast_membership::{May, NodeId};
-use rolecast_queue::{AttemptId, Outcome};
+use rolecast_queue::{AttemptId, Outcome, WorkerId};
 use rolecast_quorum::LogIndex;
 
 use super::ending::policy_of;
@@ -119,7 +119,7 @@ impl Leader<'_> {
         {
             return Some(Reply::NoConsumer);
         }
-        if self.state.reporters.report_count >= WAITING_MAX {
+        if self.state.reporters.report_count >= WAITING_MAX || self.lacks_room_for(from, &query) {
             return Some(Reply::Unavailable(Trouble::Busy));
         }
         self.ensure_scheduler(&query.consumer);
@@ -160,6 +160,18 @@ impl Leader<'_> {
             round: None,
         });
         None
+    }
+
+    /// Whether a query would add a worker for which there is no memory. Each node may have one, so that the store can drain.
+    fn lacks_room_for(&self, node: NodeId, query: &Reports) -> bool {
+        let scheduler = self.state.schedulers.get(&query.consumer);
+        self.store.memory_room == 0
+            && scheduler
+                .zip(query.pull.as_ref())
+                .is_some_and(|(own, pull)| {
+                    let number = pull.worker;
+                    own.workers.is_further(WorkerId { node, number })
+                })
     }
 
     fn on_report(

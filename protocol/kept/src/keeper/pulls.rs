@@ -128,9 +128,10 @@ impl Leader<'_> {
         scheduler: &mut Scheduler,
         query: QueryId,
     ) -> Handout {
+        let consumer = self.store.state.consumer(turn.id);
         let mut handout = Handout {
             is_served: true,
-            has_more: scheduler.has_ready(),
+            has_more: scheduler.has_ready() && consumer.is_some_and(|(_, own)| !own.is_paused()),
             ..Handout::default()
         };
         if let Some(pull) = scheduler.pulls.remove(&query) {
@@ -273,9 +274,11 @@ impl Leader<'_> {
         let runs_once = attempts == 1;
         // If an earlier attempt has had no outcome, the message may have killed a leader.
         let is_suspect = progress.attempts > progress.failures.saturating_add(1);
+        // A worker may have died since its pull, and must not use up a last attempt.
+        let is_last = progress.failures.saturating_add(1) >= attempts;
         let terms = LeaseTerms {
             runs_once,
-            is_recorded: runs_once || is_suspect,
+            is_recorded: is_last || is_suspect,
             ..terms
         };
         selected.needs_claim = terms.needs_claim();
@@ -293,7 +296,7 @@ impl Leader<'_> {
         Some(Delivery {
             attempt: terms.attempt,
             terms,
-            is_last: progress.failures.saturating_add(1) >= attempts,
+            is_last,
             is_ahead: grant.is_ahead,
             is_suspect: restriction.is_suspect,
             is_isolated: restriction.is_isolated,

@@ -70,6 +70,11 @@ impl Workers {
         self.all.range(WorkerId::all_of(node)).next().is_some()
     }
 
+    /// Whether a worker is unknown, although its node has others.
+    pub(super) fn is_further(&self, id: WorkerId) -> bool {
+        !self.all.contains_key(&id) && self.has_any_at(id.node)
+    }
+
     /// Whether a later pull of the same worker has overtaken this one.
     pub(super) fn is_outdated(&self, id: WorkerId, pull: &Pull) -> bool {
         self.all.get(&id).is_some_and(|worker| {
@@ -102,9 +107,8 @@ impl Workers {
             .map_or(Activity::new(now), |own| own.activity);
         activity.on_report(now, pull.free > 0, pull.is_running, success);
         if let Some(former) = &former {
-            let started = pull.started_in_memory;
-            self.rate
-                .take_many(now, started.saturating_sub(former.pull.started_in_memory));
+            let started = (pull.started_in_memory).saturating_sub(former.pull.started_in_memory);
+            self.rate.take_many(time_of(former.heard_ms), now, started);
             // The worker has not seen what its last pull has got.
             if pull.follows == Some(former.pull.number) {
                 let beyond_slots = former.granted.saturating_sub(pull.free);
@@ -115,6 +119,7 @@ impl Workers {
         if pull.free > 0 || pull.ahead > 0 {
             self.open.insert(id);
         }
+        pull.lost = Vec::new();
         let worker = Worker {
             pull,
             query,

@@ -21,7 +21,7 @@ const PROBED_EVERY: Duration = Duration::from_millis(50);
 pub(super) struct WorkerEntry {
     pub(super) report: WorkerReport,
     pub(super) details: ReportDetails,
-    reported_at: Time,
+    pub(super) reported_at: Time,
     probed_at: Time,
     pub(super) activity: Activity,
     /// How many jobs were granted since the worker's first report.
