@@ -271,6 +271,8 @@ export! {
         fn interrupt(self: Self);
         /// Returns the id by which any node can find this attempt, if it has a lease.
         fn share_attempt(self: &Self, time_limit: Option<Duration>) -> Option<u64>;
+        /// Whether its outcome goes to a submitter, unlike that of a kept message or of a named consumer's copy of a job.
+        fn expects_result(self: &Self) -> bool;
         /// Whether the keepers have ended the attempt, or another node has taken it over.
         fn is_disowned(self: &Self) -> bool;
         /// How long the program has to stop after a cancellation, if later jobs wait for this one.

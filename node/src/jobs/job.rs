@@ -156,6 +156,10 @@ impl Job {
         self.content.kept.as_deref()
     }
 
+    pub(crate) fn expects_result(&self) -> bool {
+        self.kept().is_none_or(|kept| kept.has_result)
+    }
+
     /// The job's priority.
     #[must_use]
     pub fn priority(&self) -> u8 {
@@ -377,7 +381,7 @@ impl Job {
                 Box::pin(lease.deliver(outcome)).await?;
             }
             keyed @ ReplyTo::Keyed(_) => {
-                Box::pin(deliver(&self.worker, keyed, outcome, reserves_slot)).await?
+                Box::pin(deliver(&self.worker, keyed, outcome, reserves_slot)).await?;
             }
         }
         if is_overdue {

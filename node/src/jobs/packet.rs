@@ -74,6 +74,8 @@ pub struct KeptJob {
     pub key: Option<String>,
     /// Its [group](crate::KeptMulticast::group), if it has one.
     pub group: Option<String>,
+    /// Whether the keepers store a result for its submitter.
+    pub(crate) has_result: bool,
 }
 
 /// Names a part within its job.

@@ -25,8 +25,6 @@ pub struct Admission {
     pub(super) queue: RoleName,
     pub(super) settings: ConsumerSettings,
     pub(super) tuning: Tuning,
-    /// The conditions that the consumer had when this worker started without any.
-    pub(super) inherited_filter: Option<String>,
     pub(super) start: KeptStart,
     /// How many messages from its start on were already removed when this worker created the consumer.
     pub(super) missed: u64,
@@ -67,9 +65,12 @@ impl Admission {
         if self.era.is_none() && !self.is_waiting {
             self.look_for_missed().await;
         }
+        // A worker without conditions wants every message, whatever an earlier version of it has asked for.
+        let mut settings = self.settings.clone();
+        settings.conditions.get_or_insert_default();
         let query = Query::CheckIn(CheckIn {
             consumer: self.consumer.clone(),
-            settings: self.settings.clone(),
+            settings,
             start: self.start.into(),
             era: self.era,
             is_waiting: self.is_waiting,
@@ -89,7 +90,6 @@ impl Admission {
         // The era is recorded only afterwards, so the next check-in repeats a tuning that fails.
         if era.is_some() && era != self.era {
             self.tune().await?;
-            self.look_for_filter().await;
         }
         self.is_waiting = era.is_none();
         self.era = era.or(self.era);
@@ -110,10 +110,7 @@ impl Admission {
                 "the new consumer {name} of {role} starts at @{start}, but at least {missed} messages from there on are already removed; send with a longer time to live, or with `history`"
             ));
         }
-        let filter = self.inherited_filter.as_ref()?;
-        Some(format!(
-            "this worker names no filter, but the consumer {name} of {role} still has {filter}, and discards all other messages; to remove that, run `rolecast kept consumer {role} {name} --no-where`"
-        ))
+        None
     }
 
     /// Warns if the consumer does not exist yet, and is to start before messages that are gone.
@@ -128,22 +125,6 @@ impl Admission {
             let wanted = role.next_position.saturating_sub(start.max(1));
             self.missed = wanted.saturating_sub(role.messages);
             self.warn();
-        }
-    }
-
-    async fn look_for_filter(&mut self) {
-        if self.settings.conditions.is_none()
-            && let Some(role) = self.role_status().await
-        {
-            let consumers = role.consumers.into_iter();
-            let own = consumers.filter(|own| own.name == self.consumer.name);
-            let conditions = own.filter_map(|own| own.settings.conditions).flatten();
-            let conditions =
-                Vec::from_iter(conditions.map(|(name, value)| format!("{name}={value}")));
-            self.inherited_filter = (!conditions.is_empty()).then(|| conditions.join(" "));
-            if self.inherited_filter.is_some() {
-                self.warn();
-            }
         }
     }
 
@@ -176,7 +157,6 @@ impl Admission {
     /// Records whether the consumer is gone, and warns once. The default consumer needs no warning, because the next job creates it again.
     fn set_forgotten(&mut self, is_forgotten: bool) {
         if !std::mem::replace(&mut self.is_forgotten, is_forgotten) && is_forgotten {
-            self.inherited_filter = None;
             self.missed = 0;
             self.warn();
         }

@@ -78,7 +78,7 @@ macro_rules! consumer_setters {
             self
         }
 
-        /// As [`matching`](Self::matching), for all conditions of a filter. An empty one removes the conditions that the consumer had.
+        /// As [`matching`](Self::matching), for all conditions of a filter. An empty one removes the conditions that the consumer had, as a worker without a filter does.
         pub fn filter(mut self, filter: &Filter) -> Self {
             self.subscribe().filter.get_or_insert(Ok(Filter::new()));
             let conditions = filter.conditions();
@@ -186,7 +186,6 @@ impl Subscribe {
             },
             start: self.start,
             tuning: self.tuning,
-            inherited_filter: None,
             missed: 0,
             timeout: self.timeout,
             era: None,

@@ -403,6 +403,7 @@ fn attempt_of(consumer: &ConsumerId, delivery: &Delivery) -> KeptAttempt {
             id: message_id(&consumer.role, position, properties.id),
             key: (!properties.key.is_empty()).then(|| properties.key.to_owned()),
             group: properties.group().map(str::to_owned),
+            has_result: properties.is_job() && consumer.name == rolecast_kept::DEFAULT_CONSUMER,
         },
         terms: delivery.terms,
         payload: delivery.message.payload(),

@@ -280,7 +280,7 @@ impl<T> TypedJob<T> {
     /// Dropped before it resolved, the result may or may not have been sent.
     ///
     /// # Errors
-    /// As for [`Job::done`], and [`ReplyError::EncodeJson`] or [`ReplyError::Encode`] if the value cannot be encoded: then the job has failed.
+    /// As for [`Job::done`], and [`ReplyError::EncodeJson`] or [`ReplyError::Encode`] if the value cannot be encoded, which [rejects](Self::reject) the job.
     pub async fn done<R: Serialize>(self, result: &R) -> Result<(), ReplyError> {
         let encoding = if self.job.wants_json {
             Encoding::Json
@@ -290,7 +290,7 @@ impl<T> TypedJob<T> {
         match encoding.encode(result).map_err(ReplyError::from) {
             Ok(result) => self.job.done(result).await,
             Err(error) => {
-                self.job.failed(&error).await?;
+                self.job.reject(&error).await?;
                 Err(error)
             }
         }

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use clap::Args;
+use rolecast::internal::JobExt as _;
 use rolecast::{
     ConsumerInfo, DEFAULT_CONSUMER, Filter, Job, KeptError, KeptStart, Node, RoleName, StartWorker,
     Worker,
@@ -23,7 +24,7 @@ use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::Output;
 use crate::terminal::style::{DIM, NAME};
 
-/// Which consumer a command works for. A setting that is not given stays as it was.
+/// Which consumer a command works for. A setting that is not given stays as it was, except for the filter.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Kept messages")]
 #[expect(clippy::struct_excessive_bools, reason = "they are flags")]
@@ -46,7 +47,7 @@ pub(crate) struct ConsumerOptions {
     /// Undo an earlier --in-order, which the consumer remembers
     #[arg(long, requires = "kept", conflicts_with = "in_order")]
     any_order: bool,
-    /// Undo an earlier --where, which the consumer remembers
+    /// Take every message, which is the default
     #[arg(long, requires = "kept", conflicts_with = "conditions")]
     no_where: bool,
     /// Start a new consumer at this position, not at the oldest stored message. `rolecast kept rewind` moves an existing one
@@ -92,13 +93,11 @@ impl ConsumerOptions {
                 name = self.name()
             ));
         }
-        let filter = (self.no_where || !filter.is_empty()).then_some(filter);
         let jobs = patiently(|| self.start_worker(worker(), filter), output).await?;
         // Earlier commands may have set what this one leaves out. The worker runs even if the keepers do not say.
         let stored = self.find(node, role).await.ok().flatten();
-        let is_standby = filter
-            .zip(stored.as_ref())
-            .is_some_and(|(filter, stored)| !is_same_filter(filter, &stored.filter));
+        let is_standby =
+            (stored.as_ref()).is_some_and(|stored| !is_same_filter(filter, &stored.filter));
         let settings = stored.as_ref().map(settings_of).unwrap_or_default();
         let remark = if is_standby {
             ", once its workers with another filter are gone".to_owned()
@@ -136,12 +135,9 @@ impl ConsumerOptions {
     async fn start_worker(
         &self,
         worker: StartWorker<'_>,
-        filter: Option<&Filter>,
+        filter: &Filter,
     ) -> Result<Worker, KeptError> {
-        let mut worker = worker.kept_as(self.name());
-        if let Some(filter) = filter {
-            worker = worker.filter(filter);
-        }
+        let mut worker = worker.kept_as(self.name()).filter(filter);
         if let Some(attempts) = self.attempts {
             worker = worker.attempts(attempts);
         }
@@ -186,7 +182,7 @@ fn is_same_filter(one: &Filter, other: &Filter) -> bool {
     BTreeSet::from_iter(one.conditions()) == BTreeSet::from_iter(other.conditions())
 }
 
-/// Prints the messages of a consumer until an interrupt. Each counts as done when it is printed.
+/// Prints the messages of a consumer until an interrupt. Each counts as done when it is printed, so a job is left to a worker.
 pub(crate) async fn listen(
     node: &Node,
     role: &RoleName,
@@ -225,6 +221,14 @@ pub(crate) async fn listen(
         let Some(job) = job else {
             return Err(Failure::closed(node.closed().await));
         };
+        if job.expects_result() {
+            jobs.stop();
+            job.put_back();
+            let queue = human::shell_word(role.as_str());
+            return Err(Failure::failed(format!(
+                "{role} has jobs, and printing a job does not do it; look at them with `rolecast kept read {queue}`, or run them with `rolecast work {queue}`"
+            )));
+        }
         if let Err(failure) = print(&job, role, options.name(), is_raw, output) {
             jobs.stop();
             job.give_back();

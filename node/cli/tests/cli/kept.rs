@@ -497,6 +497,29 @@ fn a_worker_with_another_filter_waits_until_the_first_one_is_gone() {
 }
 
 #[test]
+fn a_worker_without_a_filter_gets_every_message() {
+    let store = Store::new();
+    store.ok("kept consumer orders billing --where region=eu", "");
+    let worker = store.consume(&words("listen orders --kept --as billing"));
+    store.ok("send orders us --keep 1h -H region=us", "");
+    assert_eq!(worker.event("message")["payload"], "us");
+}
+
+#[test]
+fn looking_at_a_queue_completes_no_job() {
+    let store = Store::new();
+    store.ok("submit mail --text letter --attempts 1 --no-wait", "");
+    let ended = store.run("listen mail --kept", "");
+    assert_eq!(ended.code, Some(1), "{ended:?}");
+    assert!(
+        ended.stderr.contains("rolecast kept read mail"),
+        "{ended:?}"
+    );
+    let _worker = store.consume(&words("work mail --with cat"));
+    assert_eq!(store.ok("result mail@1", "").stdout, "letter");
+}
+
+#[test]
 fn a_new_consumer_is_told_of_the_messages_that_are_gone_from_its_start() {
     let store = Store::new();
     let _billing = store.consume(&words("listen a --kept --as billing"));

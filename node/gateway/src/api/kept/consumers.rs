@@ -92,7 +92,7 @@ struct Standing {
 pub(super) struct Settings {
     lease: Option<Duration>,
     keep_results: Option<Duration>,
-    filter: Option<Filter>,
+    filter: Filter,
     attempts: Option<u32>,
     back_off: Option<Range<Duration>>,
     is_in_order: Option<bool>,
@@ -250,7 +250,7 @@ impl ConsumerTake {
         let subscription = Arc::clone(&self.subscription);
         let mut admission = subscription.admission.lock().await;
         let is_admitted = admission
-            .request(consumer.has_rival(subscription.settings.filter.as_ref()))
+            .request(consumer.has_rival(&subscription.settings.filter))
             .await?;
         let notice = admission.notice().and_then(|text| {
             text.replace(|char: char| !char.is_ascii(), "?")
@@ -346,13 +346,12 @@ impl Consumer {
         workers.values().map(Vec::len).sum()
     }
 
-    /// A client that names no filter is a rival too, because it relies on the filter that the consumer has.
-    fn has_rival(&self, filter: Option<&Filter>) -> bool {
+    fn has_rival(&self, filter: &Filter) -> bool {
         let workers = self.workers.lock();
         workers
             .values()
             .flatten()
-            .any(|own| own.settings.filter.as_ref() != filter && own.is_live())
+            .any(|own| own.settings.filter != *filter && own.is_live())
     }
 }
 
@@ -379,9 +378,8 @@ impl Drop for Presence {
 impl Settings {
     pub(super) fn parse(query: &Query) -> Result<Self, Problem> {
         let filter = match query.all(WHERE).collect::<Vec<_>>()[..] {
-            [] => None,
-            [""] => Some(Filter::new()),
-            _ => Some(headers::filter(query)?),
+            [""] => Filter::new(),
+            _ => headers::filter(query)?,
         };
         let is_in_order = query.text("in_order").map(|_| query.flag("in_order"));
         let attempts = query.number("attempts")?;
@@ -405,7 +403,7 @@ impl Settings {
         let subscribe = set(subscribe.timeout(PATIENCE), self.start, Subscribe::start_at);
         let subscribe = set(subscribe, self.lease, Subscribe::lease);
         let subscribe = set(subscribe, self.keep_results, Subscribe::keep_results);
-        let subscribe = set(subscribe, self.filter.as_ref(), Subscribe::filter);
+        let subscribe = subscribe.filter(&self.filter);
         let subscribe = set(subscribe, self.attempts, Subscribe::attempts);
         let subscribe = set(subscribe, self.back_off.clone(), Subscribe::back_off);
         match self.is_in_order {

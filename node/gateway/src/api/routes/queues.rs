@@ -346,7 +346,7 @@ const TAKING: [Parameter; 19] = [
     query("parts", Kind::Flag, "Set this if the worker can read the parts of a keyed job from `/v1/jobs/{job}/parts/{part}`. Otherwise, a keyed job that reaches this worker fails"),
     query("wait", Kind::Duration, "Wait this long for a job; more than 60 s count as 60 s").example("0"),
     query("as", Kind::NonEmpty, "The name of a consumer. The worker then takes that consumer's kept messages from the role `queue`. The consumer is created if it does not exist, and the settings in a worker's first take are applied to it").example("billing"),
-    query("where", Kind::Texts, "With `as`: only messages with this header, `NAME=VALUE` or `NAME=PREFIX*`. An empty value removes the filter"),
+    query("where", Kind::Texts, "With `as`: only messages with this header, `NAME=VALUE` or `NAME=PREFIX*`. Without this parameter, the worker takes every message"),
     query("attempts", Kind::Integer(1, u32::MAX as u64), "With `as`: the number of failed attempts after which a message becomes a dead letter"),
     query("back_off", Kind::Text, "With `as`: the first and the longest pause before a retry, such as `1s..10m`"),
     query("in_order", Kind::Flag, "With `as`: deliver one message at a time, in the order in which they were stored"),
