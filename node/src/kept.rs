@@ -22,6 +22,7 @@
 //! | `backup.rs` | the API that copies a store |
 //! | `error.rs` | the error of all of these |
 //! | `batching.rs` | the task that sends this node's messages, a batch at a time |
+//! | `live.rs` | how stored messages reach the role's live listeners |
 //! | `client.rs` | how a query is repeated until the leader answers |
 //! | `finding.rs` | where the keepers are, and which one leads |
 //! | `keeping.rs` | a keeper's task, between the mesh and its thread |
@@ -44,6 +45,7 @@ mod handle;
 mod info;
 mod keeper_info;
 mod keeping;
+mod live;
 mod meter;
 mod notices;
 mod options;
@@ -98,6 +100,7 @@ pub(crate) struct Keepers {
     /// The leader of each store that has sent this node a job, by the store's id.
     leaders_by_store: Mutex<BTreeMap<u64, Arc<finding::KnownLeader>>>,
     unsent: batching::Unsent,
+    live: live::Live,
     /// The state of this node's keeper, if it is one.
     own: Mutex<Option<KeeperStatus>>,
     pulse: Mutex<pulse::Pulse>,

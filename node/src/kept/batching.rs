@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use super::KeptError;
 use super::client::{Attempts, PAUSE, is_transient};
+use super::live::{self, Confirmed};
 use crate::error::NotSent;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -67,7 +68,7 @@ struct Outgoing {
     deadline: Instant,
     /// `None` once its sender has an answer.
     done: Option<oneshot::Sender<Result<Placed, KeptError>>>,
-    _room: OwnedSemaphorePermit,
+    room: OwnedSemaphorePermit,
 }
 
 impl Default for Unsent {
@@ -118,7 +119,7 @@ pub(super) async fn store(
         timeout,
         deadline,
         done: Some(done),
-        _room: room,
+        room,
     };
     task.send(outgoing).map_err(|_| closed())?;
     drop(turn);
@@ -402,6 +403,8 @@ impl Batcher {
         unsent.progress.fetch_add(1, Ordering::Relaxed);
         // The errors by role and group. The group is `None` if the whole role is refused.
         let mut refusals = BTreeMap::new();
+        let mut for_listeners = Vec::new();
+        let mut replies = Vec::with_capacity(batch.len());
         let outcomes = outcomes.into_iter().flat_map(results_per_message);
         for (outgoing, (outcome, added)) in batch.into_iter().zip(outcomes.zip(annotations)) {
             let outcome = outcome.map(|placed| Placed {
@@ -421,16 +424,30 @@ impl Batcher {
                     },
                 };
                 if limit == Limit::Bytes {
-                    refusals.insert((role, None), error.clone());
+                    refusals.insert((role.clone(), None), error.clone());
                 } else if let Some(group) = outgoing.message.properties().group() {
-                    refusals.insert((role, Some(group.to_owned())), error.clone());
+                    refusals.insert((role.clone(), Some(group.to_owned())), error.clone());
                 }
                 error
             });
-            if let Some(done) = outgoing.done {
-                // The sender may have gone.
-                let _ = done.send(result);
+            if let Ok(placed) = &result
+                && !placed.is_duplicate
+                && live::is_published_at_once(&outgoing.message)
+            {
+                for_listeners.push(Confirmed {
+                    role,
+                    position: placed.position,
+                    message: outgoing.message,
+                    _room: outgoing.room,
+                });
             }
+            replies.extend(outgoing.done.map(|done| (done, result)));
+        }
+        // This comes first, so that a shutdown right after a send waits for the listeners' copy.
+        live::publish_confirmed(&self.core, for_listeners);
+        for (done, result) in replies {
+            // The sender may have gone.
+            let _ = done.send(result);
         }
         if refusals.is_empty() {
             return;

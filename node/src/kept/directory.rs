@@ -37,7 +37,45 @@ pub(super) struct Directory {
 /// Keeps other processes out of a directory, until it is dropped.
 pub(super) struct Lock {
     #[cfg(unix)]
-    _held: nix::fcntl::Flock<File>,
+    #[cfg_attr(
+        not(target_os = "linux"),
+        expect(dead_code, reason = "it is only held")
+    )]
+    held: nix::fcntl::Flock<File>,
+}
+
+impl Lock {
+    /// Writes the cached pages of the store's files back, and evicts them.
+    ///
+    /// It fails if `path` is not the locked directory, or if the store is gone: a keeper must not start afresh while its node runs.
+    #[cfg(target_os = "linux")]
+    pub(super) fn drop_cache(&self, path: &Path) -> io::Result<()> {
+        use std::os::unix::fs::MetadataExt as _;
+
+        use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+
+        let locked = self.held.metadata()?;
+        let present = fs::metadata(path)?;
+        let is_same = (locked.dev(), locked.ino()) == (present.dev(), present.ino());
+        if !is_same || !path.join(rolecast_kept::ANCHOR_FILE).try_exists()? {
+            return Err(io::Error::other(
+                "it was deleted or replaced, which needs a restart of the node",
+            ));
+        }
+        for (name, _) in Directory::open(path.to_owned())?.list()? {
+            let file = File::open(path.join(name))?;
+            file.sync_all()?;
+            posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+        }
+        self.held.sync_all()
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(super) fn drop_cache(&self, _: &Path) -> io::Result<()> {
+        Err(io::Error::other(
+            "this system cannot reread it from the disk, which needs a restart of the node",
+        ))
+    }
 }
 
 impl Directory {
@@ -72,7 +110,7 @@ impl Directory {
         }
         Ok(Lock {
             #[cfg(unix)]
-            _held: {
+            held: {
                 use nix::fcntl::{Flock, FlockArg};
                 let held = Flock::lock(File::open(&path)?, FlockArg::LockExclusiveNonblock);
                 held.map_err(|(_, errno)| io::Error::from(errno))?

@@ -13,9 +13,8 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-use super::serving;
 use super::thread::{self, Event, Input, Inputs, OpenStore, Packet, send_reply};
-use super::{keeper_channel, keeper_role};
+use super::{keeper_channel, keeper_role, live, serving};
 use crate::node::layer::{Core, ShutdownGuard};
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
@@ -228,6 +227,7 @@ impl KeeperTask {
                 self.served.remove(&id).iter().for_each(AbortHandle::abort);
             }
             Event::Consumer(id, order) => serving::carry_out(&self.core, id, &order),
+            Event::Due(role, positions) => live::publish_due(&self.core, role, positions),
             Event::Unclaimed(role) => {
                 let core = self.core.clone();
                 let deadline = deadline_in(PACKET_WITHIN);

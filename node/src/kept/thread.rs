@@ -39,6 +39,8 @@ const INPUT_BYTES: usize = 512;
 const TURN_BYTES: usize = 8 << 20;
 /// The pause before a store that lacked space, memory or descriptors is opened again.
 const REOPEN_AFTER: Duration = Duration::from_secs(2);
+/// The pause after any other error. It is longer, because each try reads the whole store from the disk.
+const REOPEN_FAILED_AFTER: Duration = Duration::from_secs(10);
 /// How often the thread checks that its store was not deleted. An idle keeper does not notice that otherwise.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// How long a sync takes on a simulated disk.
@@ -60,9 +62,7 @@ pub(crate) struct OpenStore {
 
 /// Whether a store is in real files or on a simulated disk.
 enum Medium {
-    Files {
-        _lock: Lock,
-    },
+    Files(Lock),
     #[cfg(feature = "simulation")]
     Simulated(SimDisk),
 }
@@ -83,6 +83,8 @@ pub(super) enum Input {
 pub(super) enum Event {
     Packet(NodeId, Packet),
     Consumer(ConsumerId, Order),
+    /// The delayed messages at these positions are due.
+    Due(RoleName, Vec<u64>),
     /// A role has messages and no consumer or worker, and a daemon starts its program on demand.
     Unclaimed(RoleName),
     /// The keeper has failed, so it serves no consumer.
@@ -120,7 +122,7 @@ impl OpenStore {
             };
             unusable(&path, problem)
         })?;
-        Self::load(path, Medium::Files { _lock: lock }, config, wall_ms)
+        Self::load(path, Medium::Files(lock), config, wall_ms)
     }
 
     /// Finds the errors that [`open`](Self::open) would meet, except for another keeper's lock. It changes nothing.
@@ -173,11 +175,23 @@ impl OpenStore {
         }
     }
 
+    /// Makes the next reads return what the disk holds. After a failed sync, the cache may have data that will never be written.
+    fn drop_cache(&self) -> io::Result<()> {
+        match &self.medium {
+            Medium::Files(lock) => self.meter.read(|| lock.drop_cache(&self.path)),
+            #[cfg(feature = "simulation")]
+            Medium::Simulated(disk) => {
+                disk.lock().cut_power_keeping(1.0);
+                Ok(())
+            }
+        }
+    }
+
     fn reopen(&mut self, now: Now) -> Result<(), OpenError> {
         // With the same seed, the keeper would draw the same incarnation as before.
         self.config.seed = self.config.seed.wrapping_add(1);
         let disk: Box<dyn Disk> = match &self.medium {
-            Medium::Files { .. } => Box::new(Metered {
+            Medium::Files(_) => Box::new(Metered {
                 disk: Directory::open(self.path.clone())?,
                 meter: Arc::clone(&self.meter),
             }),
@@ -271,6 +285,7 @@ pub(super) fn spawn(
         is_stopping: false,
         is_deleted: false,
         failure: None,
+        has_stale_cache: false,
         reopen_at: None,
         published_at: Time::ZERO,
         notices: Notices::default(),
@@ -317,6 +332,8 @@ struct KeeperThread {
     is_deleted: bool,
     /// Why there is no keeper.
     failure: Option<String>,
+    /// Whether an error may have left data in the cache that is not on the disk.
+    has_stale_cache: bool,
     reopen_at: Option<Time>,
     published_at: Time,
     notices: Notices,
@@ -529,6 +546,10 @@ impl KeeperThread {
     fn advance(&mut self) -> io::Result<()> {
         let now = self.now();
         if self.reopen_at.take_if(|at| *at <= now.time).is_some() {
+            if self.has_stale_cache {
+                self.store.drop_cache()?;
+                self.has_stale_cache = false;
+            }
             self.store.reopen(now).map_err(|error| match error {
                 OpenError::Io(error) => error,
                 other => io::Error::other(other),
@@ -569,6 +590,7 @@ impl KeeperThread {
                 }
                 Output::Expired(expiry) => self.notices.on_expiry(expiry),
                 Output::Skipped(name, skips) => self.notices.on_skips(self.core.id(), &name, skips),
+                Output::Due(role, positions) => tell(Event::Due(role, positions)),
                 Output::Unclaimed(role) if self.core.is_startable(&role) => {
                     tell(Event::Unclaimed(role));
                 }
@@ -581,13 +603,13 @@ impl KeeperThread {
         }
     }
 
-    /// Drops the keeper after an I/O error. The store is reopened only after a lack of space, memory or descriptors: after any other error, reads may return data that is not on the disk.
+    /// Drops the keeper after an I/O error, until the store can be opened again.
     fn fail(&mut self, error: &io::Error) {
         let seat = self.store.config.seat;
         let is_temporary = is_scarcity(error);
         let failure = if !is_temporary {
             format!(
-                "keeper {seat} has stopped, because its store has failed: {error}; check the disk and restart the node"
+                "keeper {seat} has stopped, because its store has failed: {error}; check the disk; the keeper tries again every 10 s"
             )
         } else if matches!(
             error.kind(),
@@ -606,7 +628,13 @@ impl KeeperThread {
         }
         self.store.keeper = None;
         self.failure = Some(failure);
-        self.reopen_at = is_temporary.then(|| self.now().time + REOPEN_AFTER);
+        self.has_stale_cache |= !is_temporary;
+        let pause = if is_temporary {
+            REOPEN_AFTER
+        } else {
+            REOPEN_FAILED_AFTER
+        };
+        self.reopen_at = Some(self.now().time + pause);
         // The entries of these queries may have reached the disk or another keeper.
         for responder in std::mem::take(&mut self.responders).into_values() {
             send_reply(responder, &Reply::Unknown);

@@ -83,6 +83,8 @@ pub struct Multicast<'a> {
     headers: Draft,
     timeout: Option<Timeout>,
     needs_receiver: bool,
+    /// Whether even a large payload travels in one piece.
+    is_one_piece: bool,
 }
 
 impl<'a> Multicast<'a> {
@@ -94,6 +96,7 @@ impl<'a> Multicast<'a> {
             headers: Draft::EMPTY,
             timeout: None,
             needs_receiver: true,
+            is_one_piece: false,
         }
     }
 
@@ -101,6 +104,14 @@ impl<'a> Multicast<'a> {
     pub(crate) fn published(self) -> Self {
         Multicast {
             needs_receiver: false,
+            ..self
+        }
+    }
+
+    /// Sends the payload in one piece, whatever its length, as [`SlowMembers::KeepLast`] requires.
+    pub(crate) fn in_one_piece(self) -> Self {
+        Multicast {
+            is_one_piece: true,
             ..self
         }
     }
@@ -278,11 +289,14 @@ impl<'a> Multicasting<'a> {
         self.multicast.checked_headers()?;
         let bytes = self.multicast.payload()?.len();
         let max = shared.whole_bytes_max();
-        if bytes > max && outbox.policy == SlowMembers::KeepLast {
-            return Poll::Ready(Err(NotSent::TooLarge { bytes, max }));
-        }
         if bytes > max {
-            return Poll::Ready(Ok(Step::Large));
+            if self.multicast.is_one_piece {
+                shared.check_payload(bytes)?;
+            } else if outbox.policy == SlowMembers::KeepLast {
+                return Poll::Ready(Err(NotSent::TooLarge { bytes, max }));
+            } else {
+                return Poll::Ready(Ok(Step::Large));
+            }
         }
         let awaits_mesh = shared.join_state.holds_back(&outbox.role.name);
         let at_once = if self.room.is_none() && !awaits_mesh {

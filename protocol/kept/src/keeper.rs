@@ -15,6 +15,7 @@ mod attempts;
 mod bootstrap;
 mod clock;
 mod contact;
+mod delays;
 mod early_start;
 mod ending;
 mod evicting;
@@ -122,6 +123,8 @@ pub enum Output {
     Reply(QueryId, Reply),
     /// Do something for a consumer.
     Consumer(ConsumerId, Order),
+    /// Pass the delayed messages at these positions to the role's listeners, unless they are jobs.
+    Due(RoleName, Vec<u64>),
     /// Tell the operator that messages have expired unprocessed.
     Expired(Expiry),
     /// Tell the operator that the schedule with this name has skipped runs. The counts cover only the newly skipped runs.

@@ -161,6 +161,12 @@ impl<'a> Properties<'a> {
         self.headers.lines().find_map(timeout_in)?.parse().ok()
     }
 
+    /// Whether the message is a job.
+    #[must_use]
+    pub fn is_job(&self) -> bool {
+        matches!(self.kind, Kind::Job(_))
+    }
+
     pub(crate) fn job_options(&self) -> Option<JobOptions> {
         match self.kind {
             Kind::Job(options) => Some(options),

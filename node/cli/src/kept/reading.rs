@@ -148,10 +148,7 @@ pub(super) async fn read(node: &Node, args: &ReadArgs, output: &Output) -> Resul
     for printed in 0..args.limit.unwrap_or(u64::MAX) {
         let Some(message) = stored.next().await.map_err(failure)? else {
             if printed == 0 {
-                output.note(format_args!(
-                    "{role} has no message from @{} on",
-                    args.from
-                ));
+                output.note(format_args!("{role} has no message from @{} on", args.from));
             }
             break;
         };

@@ -150,7 +150,6 @@ impl KeptSend {
                 let headers = self.headers.clone();
                 let lines = Messages::within(one, KEPT_BYTES_MAX, role, headers, interrupt.clone());
                 let receipts = self.store(node, lines, output).await?;
-                self.warn_of_listeners(node, output).await;
                 match self.options.until_taken {
                     Some(patience) => {
                         self.await_taken(&receipts, patience, interrupt, output)
@@ -242,21 +241,6 @@ impl KeptSend {
             why.push_str("; to go on, send the whole input again, because --id counts its lines");
         }
         Err(Failure::failed(why))
-    }
-
-    /// A message with a key is left out, because it is usual to store the last value and to publish each change.
-    async fn warn_of_listeners(&self, node: &Node, output: &Output) {
-        let role = &self.role;
-        let holders = node.channel(role).holders().await.unwrap_or_default();
-        if self.options.common.message_key.is_none()
-            && !holders.is_empty()
-            && let Ok(Some(info)) = node.kept(role).info().await
-            && info.consumers.is_empty()
-        {
-            output.warn(format_args!(
-                "the listeners of {role} do not get kept messages, and it has no consumer; start them with --kept, or send without --keep"
-            ));
-        }
     }
 
     fn warn_of_eviction(&self, are_lines: bool, output: &Output) {

@@ -81,14 +81,6 @@ fn a_consumer_that_a_stray_job_has_added_can_be_removed() {
 #[test]
 fn receivers_of_another_kind_are_named() {
     let machine = Machine::with_store();
-    let _listener = machine.attach(&["listen", "orders"]);
-    eventually("the sender warns", || {
-        let sent = machine.shell("rolecast send orders x --keep 1h");
-        sent.stderr
-            .contains("the listeners of orders do not get kept messages")
-    });
-    follow(&machine, "no-consumer orders");
-
     let _consumer = machine.attach(&["listen", "bills", "--kept", "--as", "tax"]);
     eventually("the publisher warns", || {
         let published = machine.shell("rolecast publish bills x");

@@ -778,20 +778,15 @@ fn a_refused_node_blames_neither_the_network_nor_the_electors() {
 }
 
 #[test]
-fn listeners_are_expected_to_want_what_waits_unless_it_has_keys() {
+fn listeners_are_expected_to_want_the_jobs_that_wait() {
     let mut survey = healthy();
     survey.queues[0] = queue("mail", 1);
     survey.listened_roles = work::unserved_names(&survey);
     let problems = findings_of(&survey).into_iter().map(|found| found.problem);
     assert_eq!(
         Vec::from_iter(problems),
-        [
-            "The queue mail has 1 job and no worker. It has listeners, which get no jobs.",
-            "The listeners of orders do not get its kept messages, because it has no consumer."
-        ]
+        ["The queue mail has 1 job and no worker. It has listeners, which get no jobs."]
     );
-    survey.kept[0].keys = 1;
-    assert_eq!(Vec::from_iter(work::unserved_names(&survey)), ["mail"]);
 }
 
 #[test]

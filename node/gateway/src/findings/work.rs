@@ -63,24 +63,15 @@ pub(super) fn without_worker(survey: &Survey) -> Vec<Finding> {
     queues.into_iter().map(describe).collect()
 }
 
-/// A role without a consumer may be a log or a table, unless a worker of its name waits, or a listener.
+/// A role without a consumer may be a log or a table, unless a worker of its name waits.
 pub(super) fn without_consumer(survey: &Survey) -> Vec<Finding> {
     let describe = |KeptRole { role, .. }: &KeptRole| {
         let has_worker = |queue: &Queue| queue.queue == *role && !queue.workers.is_empty();
         let name = operands(&[role]);
-        let (receivers, remedy) = if survey.queues.iter().any(has_worker) {
-            let remedy = format!("Run `rolecast kept consumer {name}`, after which they do.");
-            ("workers", remedy)
-        } else if survey.listened_roles.contains(role) {
-            let remedy = format!(
-                "Send without `keep`, or make the listeners consumers: with `--kept`, or as workers with `kept_as` in a program. `rolecast kept read {name}` shows what waits."
-            );
-            ("listeners", remedy)
-        } else {
-            return None;
-        };
+        survey.queues.iter().find(|queue| has_worker(queue))?;
+        let remedy = format!("Run `rolecast kept consumer {name}`, after which they do.");
         let problem = format!(
-            "The {receivers} of {role} do not get its kept messages, because it has no consumer."
+            "The workers of {role} do not get its kept messages, because it has no consumer."
         );
         Some(Finding::warning("no-consumer", problem, remedy).about(role))
     };
@@ -88,19 +79,10 @@ pub(super) fn without_consumer(survey: &Survey) -> Vec<Finding> {
     roles.filter_map(describe).collect()
 }
 
-/// The names whose listeners may expect the kept messages or jobs that wait there.
-///
-/// A role with keys is left out, because it is usual to store the last value and to publish each change.
+/// The queues whose listeners may expect the jobs that wait there.
 pub(super) fn unserved_names(survey: &Survey) -> BTreeSet<String> {
-    let roles = survey
-        .kept
-        .iter()
-        .filter(|role| lacks_consumer(role) && role.keys == 0);
     let queues = survey.queues.iter().filter(|queue| lacks_worker(queue));
-    let roles = roles.map(|role| role.role.clone());
-    roles
-        .chain(queues.map(|queue| queue.queue.clone()))
-        .collect()
+    queues.map(|queue| queue.queue.clone()).collect()
 }
 
 pub(super) fn failing_jobs(survey: &Survey) -> Vec<Finding> {

@@ -133,7 +133,9 @@ impl Leader<'_> {
         let size = self.store.state.size();
         let history = size.first_to_evict + size.unfetched;
         let excess = self.room_beside(bytes).excess_of(size);
-        Ok(history.records > 0 && excess.bytes <= history.bytes && excess.records <= history.records)
+        Ok(history.records > 0
+            && excess.bytes <= history.bytes
+            && excess.records <= history.records)
     }
 
     /// Keeps up with senders that could fill the store between two ticks. The store measures itself after each half segment.
@@ -194,7 +196,9 @@ impl Leader<'_> {
         }) {
             // If that estimate proves too high, history goes step by step until the batch fits.
             let ticks = self.state.evicting.blocked_ticks.saturating_sub(1);
-            let bound = self.room_beside(bytes).share(48_u64.saturating_sub(SHARE_PER_TICK * ticks));
+            let bound = self
+                .room_beside(bytes)
+                .share(48_u64.saturating_sub(SHARE_PER_TICK * ticks));
             first_bound = first_bound.min(bound);
             last_bound = last_bound.min(bound);
             spared = Capacity::default();

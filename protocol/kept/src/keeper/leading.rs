@@ -16,6 +16,7 @@ use siphasher::sip::SipHasher13;
 
 use super::admission::Roster;
 use super::clock::Clock;
+use super::delays::{Delays, is_delayed_message};
 use super::evicting::Evicting;
 use super::leases::Reporters;
 use super::peers::Peers;
@@ -54,6 +55,8 @@ pub(super) struct LeaderState {
     pub(super) proposals: BTreeMap<LogIndex, Proposal>,
     /// Whether an entry from `propose_housekeeping` waits for its commit.
     is_housekeeping_pending: bool,
+    /// Whether the log had no room for the last such entry.
+    is_housekeeping_refused: bool,
     pub(super) evicting: Evicting,
     /// Whether the leader has refused a batch for lack of room since the last timeout tick.
     pub(super) may_step_down: bool,
@@ -65,6 +68,7 @@ pub(super) struct LeaderState {
     pub(super) selecting: VecDeque<ConsumerId>,
     /// When a message is due next, in the store's time.
     pub(super) due_ms: Option<u64>,
+    pub(super) delays: Delays,
     pub(super) schedulers: BTreeMap<ConsumerId, Scheduler>,
     pub(super) rosters: BTreeMap<ConsumerId, Roster>,
     pub(super) reads: Reads,
@@ -77,8 +81,8 @@ pub(super) enum Proposal {
     Store {
         id: QueryId,
         roles: BTreeSet<RoleName>,
-        /// The batch, if its reply needs the times for tickets.
-        jobs: Option<Bytes>,
+        /// The batch, if it has jobs or delayed messages.
+        batch: Option<Bytes>,
     },
     /// Messages were requeued.
     Revive(QueryId, RoleName),
@@ -146,12 +150,14 @@ impl LeaderState {
             applied: Vec::new(),
             proposals: BTreeMap::new(),
             is_housekeeping_pending: false,
+            is_housekeeping_refused: false,
             evicting: Evicting::default(),
             may_step_down: false,
             refusal: None,
             changed: BTreeSet::new(),
             selecting: VecDeque::new(),
             due_ms: None,
+            delays: Delays::default(),
             schedulers: BTreeMap::new(),
             rosters: BTreeMap::new(),
             reads: Reads::default(),
@@ -172,8 +178,15 @@ impl LeaderState {
         if has_work || !self.applied.is_empty() {
             return Some(clock.time_of(0));
         }
-        let message = self.due_ms.map(|due_ms| clock.time_of(due_ms));
-        message.into_iter().chain(self.recurring.due_at).min()
+        // The commit of a pending entry brings the next turn, and so does the tick after a refused one.
+        let delay_ms = (self.delays.next_ms()).filter(|_| self.may_stamp_at_once());
+        let messages = self.due_ms.into_iter().chain(delay_ms);
+        let messages = messages.map(|due_ms| clock.time_of(due_ms));
+        messages.chain(self.recurring.due_at).min()
+    }
+
+    fn may_stamp_at_once(&self) -> bool {
+        !self.is_housekeeping_pending && !self.is_housekeeping_refused
     }
 
     /// Whether a change of a consumer's settings waits for its commit.
@@ -305,7 +318,7 @@ impl Leader<'_> {
             }));
         }
         let mut roles = BTreeSet::new();
-        let mut has_jobs = false;
+        let mut needs_batch = false;
         let mut cost = batch.bytes.len() as u64;
         for item in message::items(&batch.bytes) {
             // The id is free only if the purged message has not begun. The sender tries again.
@@ -314,7 +327,7 @@ impl Leader<'_> {
             }
             cost += INDEX_BYTES;
             self.store.budget.spend(1);
-            has_jobs |= item.properties.job_options().is_some();
+            needs_batch |= item.properties.is_job() || is_delayed_message(&item.properties);
             roles.insert(item.role);
         }
         // A full store still names the duplicates, or their sender would take them for not stored.
@@ -358,8 +371,11 @@ impl Leader<'_> {
             None if replaces => Command::Replace { sender, number },
             None => Command::Store { sender, number },
         };
-        let jobs = has_jobs.then(|| batch.bytes.clone());
-        let proposal = Proposal::Store { id, roles, jobs };
+        let proposal = Proposal::Store {
+            id,
+            roles,
+            batch: needs_batch.then(|| batch.bytes.clone()),
+        };
         let ready = (!replaces && !reschedules).then(|| self.ready_job(&batch.bytes));
         let is_taken = self.propose(&command, &batch.bytes, proposal)?;
         if let Some(job) = ready.flatten().filter(|_| is_taken) {
@@ -571,6 +587,7 @@ impl Leader<'_> {
         if self.state.is_housekeeping_pending {
             return Ok(());
         }
+        self.state.is_housekeeping_refused = false;
         let now_ms = self.now_ms();
         let hold = self.store.state.era.hold;
         let is_hold_over = matches!(hold, Hold::Until(until_ms) if until_ms <= now_ms);
@@ -584,6 +601,7 @@ impl Leader<'_> {
         } else if self.store.state.look_for_expired(now_ms)
             || self.store.state.era.hold == Hold::Beginning
             || self.needs_stamp()
+            || self.awaits_stamp_for_delay()
         {
             Command::Expire
         } else if self.store.state.records.ids_max != self.config.ids_max {
@@ -592,6 +610,7 @@ impl Leader<'_> {
             return Ok(());
         };
         self.state.is_housekeeping_pending = self.propose(&command, &[], Proposal::Housekeeping)?;
+        self.state.is_housekeeping_refused = !self.state.is_housekeeping_pending;
         Ok(())
     }
 
@@ -604,6 +623,7 @@ impl Leader<'_> {
                 return Ok(());
             }
             self.start_clock();
+            self.watch_stored_delays();
             self.state.is_upgrading = self.store.state.format < Format::LATEST;
             let roles = self.store.state.roles.keys();
             self.state.changed.extend(roles.cloned());
@@ -616,6 +636,10 @@ impl Leader<'_> {
         }
         if self.state.is_upgrading {
             return Ok(());
+        }
+        self.report_due();
+        if self.awaits_stamp_for_delay() {
+            self.propose_housekeeping()?;
         }
         self.evict_if_grown()?;
         self.run_schedules()?;
@@ -646,11 +670,13 @@ impl Leader<'_> {
         effect: Effect,
     ) -> io::Result<()> {
         let (id, reply) = match (proposal, effect) {
-            (Proposal::Store { id, roles, jobs }, effect) => {
+            (Proposal::Store { id, roles, batch }, effect) => {
                 self.state.changed.extend(roles);
                 let reply = match effect {
                     Effect::Stored { outcomes, replaced } => {
-                        self.reply_to_batch(outcomes, &replaced, &jobs.unwrap_or_default())
+                        let batch = batch.unwrap_or_default();
+                        self.watch_delays(&outcomes, &batch);
+                        self.reply_to_batch(outcomes, &replaced, &batch)
                     }
                     effect => reply_to(effect),
                 };

@@ -16,7 +16,7 @@ impl Leader<'_> {
         }
     }
 
-    /// The reply to a batch that has been applied. `jobs` is the batch, or is empty if that has no jobs.
+    /// The reply to a batch that has been applied. `jobs` is the batch, and may be empty if that has no jobs.
     pub(super) fn reply_to_batch(
         &self,
         outcomes: Vec<Stored>,
@@ -60,7 +60,7 @@ fn annotations(times: &[Option<u64>], replaced: &[u64]) -> Vec<Annotation> {
 }
 
 /// The position of each message that an outcome stands for, or that of its original; `None` if it was refused.
-fn positions_in(outcome: &Stored) -> impl Iterator<Item = Option<u64>> + use<> {
+pub(super) fn positions_in(outcome: &Stored) -> impl Iterator<Item = Option<u64>> + use<> {
     let (positions, single) = match outcome {
         Stored::At(positions) | Stored::Evicting(positions) => (positions.clone(), None),
         Stored::Duplicate(position) => (0..0, Some(Some(*position))),

@@ -35,6 +35,8 @@ pub struct Cluster {
     pub looks_max: usize,
     /// The times for tickets in the last reply that had any.
     pub ticket_times: Vec<Option<u64>>,
+    /// The positions of the delayed messages that the leaders have reported as due.
+    pub due: Vec<u64>,
     /// The node from which the next queries come.
     pub client: NodeId,
     /// The rights with which keepers handle queries.
@@ -143,6 +145,7 @@ impl Cluster {
             turn_work: TURN_WORK,
             looks_max: 0,
             ticket_times: Vec::new(),
+            due: Vec::new(),
             client: CLIENT,
             may: May::ALL,
             nodes: Vec::new(),
@@ -455,6 +458,10 @@ impl Cluster {
                     Event::Order(node, consumer, order)
                 }
                 Output::Expired(expiry) => Event::Expired(expiry),
+                Output::Due(_, positions) => {
+                    self.due.extend(positions);
+                    continue;
+                }
                 Output::Unclaimed(_) | Output::Skipped(..) => continue,
             };
             self.events.push_back(event);

@@ -12,7 +12,7 @@ use crate::tally;
 /// The address of a message of which this keeper has no intact copy.
 pub(crate) const MISSING: u64 = u64::MAX;
 /// The positions that a chunk covers.
-const CHUNK: u64 = 1_024;
+pub(crate) const CHUNK: u64 = 1_024;
 /// The latest time that a slot can hold, about 9,000 years after 1970.
 const MS_MAX: u64 = (1 << 48) - 1;
 
@@ -42,6 +42,8 @@ struct Chunk {
     slots: VecDeque<Packed>,
     /// No slot expires before this.
     expires_ms_min: u64,
+    /// No slot is due after this.
+    due_ms_max: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -119,6 +121,7 @@ impl Slots {
             Arc::new(Chunk {
                 slots: VecDeque::new(),
                 expires_ms_min: MS_MAX,
+                due_ms_max: 0,
             })
         });
         let chunk = Arc::make_mut(chunk);
@@ -131,6 +134,7 @@ impl Slots {
         if let Err(index) = index {
             chunk.slots.insert(index, Packed::of(position, slot));
             chunk.expires_ms_min = chunk.expires_ms_min.min(slot.expires_ms);
+            chunk.due_ms_max = chunk.due_ms_max.max(slot.due_ms);
             self.count += 1;
             self.bytes += u64::from(slot.bytes);
             self.note_address(slot.bytes, 0, slot.address);
@@ -185,6 +189,12 @@ impl Slots {
         let is = u64::from(after == MISSING);
         self.missing = self.missing + is - was;
         self.missing_bytes = self.missing_bytes + is * u64::from(bytes) - was * u64::from(bytes);
+    }
+
+    /// The numbers of the chunks that may have a slot which is due after a time.
+    pub(crate) fn chunks_due_after(&self, ms: u64) -> impl Iterator<Item = u64> {
+        let chunks = self.chunks.iter();
+        chunks.filter_map(move |(number, chunk)| (chunk.due_ms_max > ms).then_some(*number))
     }
 
     /// The positions that have expired, in order.

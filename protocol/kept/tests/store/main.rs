@@ -34,6 +34,7 @@ mod clocks;
 mod cluster;
 mod consumers;
 mod damage;
+mod delays;
 mod directed;
 mod formats;
 mod history;

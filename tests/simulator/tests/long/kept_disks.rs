@@ -1,4 +1,4 @@
-//! Slow disks make the store slow, and do not stop it.
+//! Slow disks make the store slow, and a failing disk stops its keeper only while it fails.
 
 use std::time::Duration;
 
@@ -179,4 +179,30 @@ fn a_hanging_disk_is_named_to_senders_and_operators() {
         store.disks[0].lock().is_stalled = false;
         store.send(secs(5)).await;
     });
+}
+
+#[test]
+fn keepers_return_by_themselves_when_their_disks_work_again() {
+    for seats in [1, 3] {
+        check(|sim| async move {
+            let store = Store::start(&sim, seats).await;
+            for disk in &store.disks {
+                disk.lock().fails_after = Some(sim.below(6) as u32);
+            }
+            let orders = store.client.channel("orders").keep(secs(3_600));
+            let mut confirmed = Vec::new();
+            while let Ok(receipt) = orders.multicast("order").timeout(secs(25)).await {
+                confirmed.push(receipt.position());
+            }
+            for disk in &store.disks {
+                disk.lock().fails_after = None;
+            }
+            store.send(secs(30)).await;
+            let mut stored = store.client.kept("orders").read(0);
+            while let Some(message) = stored.next().await.unwrap() {
+                confirmed.retain(|position| *position != message.position);
+            }
+            assert!(confirmed.is_empty(), "{confirmed:?} are lost");
+        });
+    }
 }
