@@ -25,7 +25,7 @@ async def _jobs(mesh: Mesh, size: int) -> str:
 
     def has_settled() -> bool:
         unanswered = sum(not answer.done() for answer in answers)
-        return node.call("GET /v1/queues/stopped").json()["waiting"] == unanswered
+        return int(node.call("GET /v1/queues/stopped").json()["waiting"]) == unanswered
 
     answers = [await client.submit("stopped", _payload(n, size)) for n in range(OFFERED // size)]
     await until(has_settled, "each job to wait or to be refused")

@@ -94,7 +94,7 @@ class JobFailed(MayHaveArrived):
     """How many attempts were made."""
 
     node: str = ""
-    """The node of the worker that made the last attempt."""
+    """The node of the worker that made the last attempt; empty for a kept job."""
 
 
 _TEMPORARY_TYPES = {"unreachable", "cut-off", "busy"}

@@ -104,7 +104,8 @@ class Calls(RealCase):
         with self.assertLogs("rolecast", "WARNING"), self.assertRaises(JobFailed) as caught:
             self.work(double)
             self.assertEqual(self.mesh.ticket(good.id).result().json(), 42)
-            bad.result()
+            self.assertRaisesRegex(JobFailed, "TypeError", bad.result)
+            self.mesh.submit(self.name, json=None, attempts=1)
         failure = pickle.loads(pickle.dumps(caught.exception))
         self.assertEqual((failure.attempts, failure.node), (1, self.node.id))
         self.assertTrue(failure.reason.startswith("TypeError"), failure.reason)

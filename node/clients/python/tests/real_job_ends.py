@@ -7,6 +7,7 @@ import signal
 import sys
 import threading
 import time
+from contextlib import closing
 from urllib.request import urlopen
 
 import rolecast.aio
@@ -168,9 +169,12 @@ class AioEnds(Ends):
             runs.append(job.text)
             time.sleep(2)
 
-        tickets = [self.submit(text, attempts=1, wait=False) for text in "abcd"]
+        results = [in_thread(self.submit, text, attempts=1) for text in "ab"]
+        tickets = [self.submit(text, attempts=1, wait=False) for text in "cd"]
         self.work(block, at_once=4, time_limit=7)
-        self.assertEqual([ticket.result(PATIENCE_S).attempts for ticket in tickets], [1] * 4)
+        self.assertEqual([result().attempts for result in results], [1] * 2)
+        # A kept job that has gone back unbegun comes again with a higher attempt number.
+        self.assertEqual([ticket.result(PATIENCE_S).text for ticket in tickets], [""] * 2)
         self.assertEqual(sorted(runs), list("abcd"))
 
     def test_a_job_that_blocks_the_loop_stops_the_heartbeats_of_no_job(self):
@@ -180,14 +184,12 @@ class AioEnds(Ends):
             runs.append(job.text)
             if len(runs) == 1:
                 # This job arrives at a worker whose loop is blocked.
-                late.append(Mesh(self.node.url).submit(self.name, "late", wait=False))
+                late.append(in_thread(Mesh(self.node.url).submit, self.name, "late"))
                 time.sleep(ALIVE_S + 1)
 
         late = []
         self.work(block, at_once=2, alive=ALIVE_S)
-        self.assertEqual(
-            (self.submit("first").attempts, late[0].result(PATIENCE_S).attempts), (1, 1)
-        )
+        self.assertEqual((self.submit("first").attempts, late[0]().attempts), (1, 1))
         self.assertEqual(runs, ["first", "late"])
 
     def test_a_cancelled_worker_delivers_a_finished_job_and_leaves_no_thread(self):
@@ -346,9 +348,10 @@ class OtherLoops(RealCase):
     def test_a_later_signal_requeues_the_job_under_gevent(self):
         for where in ["main", "greenlets"]:
             worker = self.lab.python(GEVENT, self.node.url, self.name + where, where)
-            ticket = self.mesh.submit(self.name + where, "hangs", attempts=1, wait=False)
+            result = in_thread(self.mesh.submit, self.name + where, "hangs", attempts=1)
             worker.expect("begun")
             eventually(lambda worker=worker: worker.send_signal(signal.SIGTERM) or worker.code)
             self.assertEqual(worker.wait(), 143)
-            eventually(lambda ticket=ticket: ticket.state() == "waiting")
-            ticket.cancel()
+            with closing(self.mesh.work(self.name + where)) as jobs:
+                in_thread(next, jobs)().done()
+            self.assertEqual(result().attempts, 1)

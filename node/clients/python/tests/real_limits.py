@@ -115,11 +115,11 @@ class ContentType(RealCase):
         jobs = self.mesh.work(self.name)
         self.addCleanup(jobs.aclose if self.is_aio else jobs.close)
         for options in [{}, {"key": "k", "parts": 1}]:
-            ticket = self.mesh.submit(self.name, json=1, wait=False, **options)
+            result = in_thread(self.mesh.submit, self.name, json=1, **options)
             job = next(jobs)
             list(job.parts())
             job.done(json=2)
-            self.assertEqual((job.headers, ticket.result(PATIENCE_S).json()), (JSON, 2))
+            self.assertEqual((job.headers, result().json()), (JSON, 2))
 
     def test_the_mark_is_left_out_where_there_is_no_room(self):
         with Mesh(self.node.url) as mesh:

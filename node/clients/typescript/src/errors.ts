@@ -108,7 +108,7 @@ export class JobFailed extends MayHaveArrived {
   readonly reason: string;
   /** How many attempts were made. */
   readonly attempts: number;
-  /** The node of the worker that made the last attempt. */
+  /** The node of the worker that made the last attempt; empty for a kept job. */
   readonly node: string;
 
   constructor(message: string, details: Details, problem: Problem) {
