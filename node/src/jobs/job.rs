@@ -174,7 +174,7 @@ impl Job {
     }
 
     /// Ends the job with a result; resolves when that is in flight.
-    /// For a kept job it resolves when the keepers have stored the result, unless the worker holds further jobs to go on with.
+    /// For a kept job it resolves when the keepers have stored the result, unless the worker has further jobs to go on with.
     /// At a worker that has stopped, it waits for the keepers for ten seconds ([`ReplyError::NotStored`]).
     /// Dropped before it resolved, the result may or may not have been sent.
     ///

@@ -327,7 +327,7 @@ impl Lease {
             return Err(ReplyError::Gone);
         }
         self.end(outcome);
-        if !is_stopped && self.margin.is_none() && self.worker.holds_kept_jobs() {
+        if !is_stopped && self.margin.is_none() && self.worker.has_further_jobs() {
             return Ok(());
         }
         // The future of every job's end would otherwise have room for this wait.

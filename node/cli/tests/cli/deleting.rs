@@ -31,7 +31,7 @@ fn a_purge_takes_what_its_dry_run_has_counted() {
             counts,
         )
     };
-    assert_eq!(plan(""), json!(["purge-plan", 4, 1, 3, 1]));
+    assert_eq!(plan(""), json!(["purge-plan", 5, 1, 3, 1]));
     assert_eq!(plan("--finished"), json!(["purge-plan", 1, 0, 0, 1]));
     assert_eq!(plan("--dead"), json!(["purge-plan", 3, 0, 3, 0]));
     assert_eq!(plan("--dead --older 1h")[1], 0);
@@ -41,7 +41,7 @@ fn a_purge_takes_what_its_dry_run_has_counted() {
     assert_eq!(purged, json!(["purged", 3, 0, 3, 0]));
 
     let purged = machine.shell("rolecast kept purge mail");
-    assert_eq!(purged.stdout, "purged 1 message of mail\n");
+    assert_eq!(purged.stdout, "purged 2 messages of mail\n");
     let note = "host.sock: 1 unfinished message, 0 dead letters and 1 result";
     assert!(purged.stderr.contains(note), "{purged:?}");
 }

@@ -219,10 +219,10 @@ impl WorkerState {
         self.changed.notify_one();
     }
 
-    /// Whether the program has further kept jobs to go on with.
-    pub(in crate::jobs) fn holds_kept_jobs(&self) -> bool {
+    /// Whether the program has further jobs to go on with.
+    pub(in crate::jobs) fn has_further_jobs(&self) -> bool {
         let inner = self.inner.lock();
-        !inner.kept.held.is_empty() && !inner.is_stopped
+        (!inner.kept.held.is_empty() || inner.report.running > 0) && !inner.is_stopped
     }
 }
 

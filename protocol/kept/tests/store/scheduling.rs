@@ -205,7 +205,7 @@ fn a_group_goes_on_when_its_head_is_done_dead_cancelled_or_expired() {
     cluster.ask(purge_query("jobs", 3..4));
     assert!(cluster.delivered_within(1_000).is_empty());
     // The fourth job's time to live begins when it is due, and ends during its back-off.
-    let delivered = cluster.delivered_within(12_000);
+    let delivered = cluster.delivered_within(9_000);
     assert_eq!(positions(&delivered), [4]);
     cluster.end(&delivered[0], Outcome::Failed("no".into()));
     assert!(cluster.delivered_within(1_000).is_empty());

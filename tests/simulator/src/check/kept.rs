@@ -115,6 +115,11 @@ pub(crate) trait Excuses {
         false
     }
 
+    /// Whether the store may have run short of room, and evicted the result of a job.
+    fn may_have_evicted_results(&self) -> bool {
+        false
+    }
+
     /// Whether the store may have forgotten the outcome of a message.
     fn may_forget_outcome(&self, _message: usize, _now: Duration) -> bool {
         false

@@ -26,6 +26,7 @@ use std::collections::BTreeMap;
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 use rolecast_kept::simulated::cluster::{Cluster, Event, Turn, role};
+use rolecast_kept::simulated::inspection::EntryKind;
 use rolecast_kept::{
     BYTES_MIN, Message, PurgeScope, PurgeSelection, Query, QueryId, Reply, RoleStatus,
 };
@@ -361,6 +362,8 @@ impl World {
             turn,
             is_disk_intact,
             &mut |state, proposal| {
+                self.ledger.has_evicted |=
+                    proposal.is_some_and(|own| EntryKind::of(&own.entry) == EntryKind::Evict);
                 if self.has_jobs {
                     self.jobs.on_commit(state, proposal, now_ms);
                 }

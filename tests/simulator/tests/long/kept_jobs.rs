@@ -25,8 +25,10 @@ pub(crate) fn job(client: &Node, payload: impl ToString) -> KeptSubmit {
 
 #[test]
 fn a_job_does_not_overtake_the_subscription_of_its_submitter() {
-    // On the first seed's network, an acknowledgement of changes takes longer than a job.
     Check::new().seeds(11..effort(12, 32)).run(async |sim| {
+        // A job's two hops take longer than the direct path, but less than a round trip and a further hop.
+        sim.fix_latency(5 * MS);
+        sim.lose_nothing();
         let disk = Disk::default();
         disk.store("store".as_ref(), 1).lock().sync_time = Duration::ZERO;
         let mut nodes = vec![keeper(sim.builder().disk(disk), 0, 1).await];
@@ -42,7 +44,7 @@ fn a_job_does_not_overtake_the_subscription_of_its_submitter() {
             }
         });
         sleep(secs(10)).await;
-        // At this pace the leader reuses its slots, so that a job takes only two hops.
+        // At this pace, gossip delays the subscriptions.
         let mut submitters = JoinSet::new();
         for number in 0..300 {
             let client = nodes[2].clone();
@@ -188,17 +190,17 @@ fn a_busy_consumer_shares_commits_and_no_query_can_tell() {
             nodes[0].own_keeper().unwrap().syncs
         };
         let before = settled_syncs().await;
+        // The worker has other jobs, so none of these waits for its commit.
         for job in running.drain(..40) {
             job.done("").await.unwrap();
-            sim.sleep(2 * MS).await;
         }
         let syncs = settled_syncs().await - before;
-        assert!(syncs < 30, "40 acks took {syncs} syncs");
+        assert!(syncs < 5, "40 acks took {syncs} syncs");
 
         let orders = nodes[0].kept("orders");
         running.remove(0).done("").await.unwrap();
         sim.sleep(MS).await;
-        // The first query releases the ack, and the second one sees its commit.
+        // The first query may be answered before the ack's commit, and the second one sees that.
         orders.info().await.unwrap();
         assert_eq!(orders.info().await.unwrap().unwrap().waiting, 1_000 - 41);
     });
@@ -450,7 +452,7 @@ fn groups_run_side_by_side_and_a_failing_one_holds_up_only_itself() {
                 .await
                 .unwrap()
                 .unwrap()
-                .messages,
+                .waiting,
             50
         );
     });

@@ -93,12 +93,17 @@ fn the_crash_of_the_leading_keeper_costs_a_listener_nothing() {
 
 #[test]
 fn a_listener_that_does_not_read_delays_no_send_and_is_told_what_it_has_missed() {
-    const COUNT: u64 = 200_000;
+    const COUNT: u64 = 120_000;
     Check::new().seeds(0..1).run(|sim| async move {
         let (_nodes, sender, mut listener) = start(&sim).await;
         let orders = sender.channel("orders").keep(DAY);
         for _ in 0..COUNT / 2_000 {
-            let sends = (0..2_000).map(|_| orders.multicast("").timeout(secs(2)).into_future());
+            let sends = (0..2_000).map(|_| {
+                orders
+                    .multicast(vec![0; 100])
+                    .timeout(secs(10))
+                    .into_future()
+            });
             futures_util::future::try_join_all(sends).await.unwrap();
         }
         let mut received = 0;

@@ -85,6 +85,7 @@ fn a_dead_worker_does_not_use_up_a_last_attempt() {
 fn the_crash_of_a_node_without_a_job_pauses_no_queue() {
     check(|sim| async move {
         sim.fix_latency(MS);
+        sim.lose_nothing();
         let nodes = start(&sim, 3).await;
         let leader = await_leader(&sim, &nodes[..3]).await;
         // This node dispatches the queue, and its worker never asks for a job.

@@ -89,7 +89,10 @@ fn a_message_is_stored_once_outlives_its_keeper_and_goes_to_each_consumer() {
     assert_eq!(first["id"], "orders@1");
     end(&served, &job, "failed", "not now");
     let bytes = ["-d", "", "-H", "Accept: application/octet-stream"];
-    let again = served.get("v1/queues/orders/take?as=billing&wait=25", &bytes);
+    let again = served.get(
+        "v1/queues/orders/take?as=billing&where=region=e*&wait=25",
+        &bytes,
+    );
     for field in [
         "attempt: 2",
         "id: order-17",

@@ -38,7 +38,9 @@ impl Records {
         let is_true = match outcome {
             Reported::Taken if record.may_be_lost => true,
             Reported::Taken => {
-                let lacks_result = record.sent.is_job && !excuses.may_be_gone(number, now);
+                let lacks_result = record.sent.is_job
+                    && !excuses.may_be_gone(number, now)
+                    && !excuses.may_have_evicted_results();
                 !record.finishes.is_empty()
                     && (record.is_done_by_all() || record.may_lack_consumer)
                     && !lacks_result

@@ -58,6 +58,15 @@ struct State {
     received_bytes: usize,
 }
 
+/// Cancels a call that is dropped while it waits for its response.
+struct Unanswered<'a>(Option<&'a mut Call>);
+
+impl Drop for Unanswered<'_> {
+    fn drop(&mut self) {
+        self.0.take().inspect(|call| call.cancel());
+    }
+}
+
 /// An open call.
 pub struct Call {
     pub id: u32,
@@ -169,8 +178,12 @@ impl Call {
         self.shared.send(frame(CANCEL, self.id, ""));
     }
 
+    /// Dropped before it resolved, the call is cancelled, as in the real clients.
     pub async fn response(mut self) -> Response {
-        let (kind, content) = self.next_whole().await;
+        let mut unanswered = Unanswered(Some(&mut self));
+        let call = unanswered.0.as_mut().expect("it was just set");
+        let (kind, content) = call.next_whole().await;
+        unanswered.0 = None;
         assert_eq!(kind, RESPONSE);
         let (head, body) = str::from_utf8(&content)
             .unwrap()

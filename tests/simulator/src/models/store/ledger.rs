@@ -59,6 +59,8 @@ pub(super) struct Ledger {
     records: Records,
     roles: BTreeMap<&'static str, Role>,
     clock_error_ms: u64,
+    /// Whether an entry that evicts history has been committed.
+    pub(super) has_evicted: bool,
 }
 
 #[derive(Default)]
@@ -139,6 +141,7 @@ impl Ledger {
             records: Records::new(in_order.map(|own| own.name)),
             roles: ROLES.map(|name| (name, Role::default())).into(),
             clock_error_ms,
+            has_evicted: false,
         }
     }
 
@@ -483,6 +486,10 @@ impl Excuses for Ledger {
     /// The failures of the consumer that comes and goes are not recorded.
     fn may_be_dead(&self, serial: usize) -> bool {
         self.sent[serial].role == SUBSCRIPTIONS[STEADY].role
+    }
+
+    fn may_have_evicted_results(&self) -> bool {
+        self.has_evicted
     }
 
     /// The confirmation of the original may have been lost.

@@ -204,10 +204,11 @@ fn a_first_filter_that_is_rolled_back_has_discarded_nothing_and_brings_nothing_b
                 drain(&mut billing().filter(&Filter::new()).await.unwrap()).await,
                 [us]
             );
-            let _narrow = billing().matching("region", "eu").await.unwrap();
+            let mut narrow = billing().matching("region", "eu").await.unwrap();
             send("us").await;
             sim.sleep(secs(310)).await;
             send("us").await;
+            assert!(drain(&mut narrow).await.is_empty());
             assert_eq!(consumer(&nodes[2]).await.unwrap().discarded, 2);
         });
     }
@@ -347,6 +348,8 @@ fn results_go_early_or_by_a_purge_and_their_tickets_still_say_done() {
             assert_eq!(ticket.result().await, Err(KeptError::Forgotten));
             assert_eq!(ticket.job_status().await.unwrap().phase, JobPhase::Done);
         }
+        // The second job stays as history, without its result.
+        assert_eq!(kept.purge().finished().await.unwrap(), 1);
         assert_eq!(kept.info().await.unwrap().unwrap().bytes, bytes);
         assert_eq!(
             scheduled.job_status().await.unwrap().phase,

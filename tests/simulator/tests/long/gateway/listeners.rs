@@ -116,7 +116,8 @@ fn a_stuck_reader_is_left_behind_by_a_sibling_is_told_so_and_continues() {
             assert_eq!(count_messages(&late) + missed as usize, owed);
 
             let receipts = publish(node, 1).await;
-            read(sim, client, &mut healthy, millis(1)).await;
+            let reading = read(sim, client, &mut healthy, millis(1));
+            assert!(timeout(secs(2), reading).await.is_err());
             assert!(outcome_within(&receipts[0], secs(1)).await.is_none());
             read(sim, client, &mut stuck, millis(1)).await;
             assert!(receipts[0].acked().await.unwrap().is_complete());

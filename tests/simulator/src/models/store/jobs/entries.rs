@@ -395,6 +395,12 @@ impl Entries {
                     !is_last_value || self.may_be_evicted(change, *position),
                     "the last job of a key is removed: {job:?}"
                 );
+                let yields = matches!(change.kind, EntryKind::PurgeFinished | EntryKind::Evict);
+                assert!(
+                    yields || self.may_be_evicted(change, *position),
+                    "{:?} removes history before its room is needed: {job:?}",
+                    change.kind
+                );
             }
         }
         let may_drop_results = matches!(

@@ -70,14 +70,10 @@ impl Jobs {
         };
         for &position in view.messages.keys() {
             let job = &entries.jobs[&position];
-            let states = [0, 1].map(|consumer| work_in(view, consumer, position));
-            let is_finished = states.iter().all(|own| !own.is_pending && !own.is_dead);
-            if job.expires_ms <= view.now_ms
-                || is_finished && job.key.is_empty() && !entries.is_restored
-            {
+            if job.expires_ms <= view.now_ms {
                 add("remove a job", position, 0);
             } else if job.deadline_ms <= view.now_ms
-                && states[DEFAULT].is_pending
+                && work_in(view, DEFAULT, position).is_pending
                 && job.work[DEFAULT].requeued_ms == 0
             {
                 add("time a job out", position, 0);
