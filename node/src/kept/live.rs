@@ -31,11 +31,17 @@ pub(super) struct Confirmed {
     pub(super) _room: OwnedSemaphorePermit,
 }
 
+/// Delayed messages of one role that have become due.
+struct Due {
+    role: RoleName,
+    positions: Vec<u64>,
+}
+
 /// The queues of this node's two tasks, each of which starts with its first message.
 #[derive(Default)]
 pub(super) struct Live {
     confirmed: OnceLock<mpsc::UnboundedSender<(Vec<Confirmed>, ShutdownGuard)>>,
-    due: OnceLock<mpsc::UnboundedSender<(RoleName, Vec<u64>, ShutdownGuard)>>,
+    due: OnceLock<mpsc::UnboundedSender<(Due, ShutdownGuard)>>,
 }
 
 /// Whether the sender's node publishes a message when that is stored.
@@ -62,13 +68,13 @@ pub(super) fn publish_confirmed(core: &Core, batch: Vec<Confirmed>) {
 /// Reads and publishes the delayed messages at these positions, after those that were due earlier.
 pub(super) fn publish_due(core: &Core, role: RoleName, positions: Vec<u64>) {
     let task = core.keepers().live.due.get_or_init(|| {
-        start_task(core, |core, (role, positions, guard)| async move {
+        start_task(core, |core, (Due { role, positions }, guard)| async move {
             read_and_publish(&core, role, positions).await;
             drop(guard);
         })
     });
     // The task ends only with its node.
-    let _ = task.send((role, positions, core.delay_shutdown()));
+    let _ = task.send((Due { role, positions }, core.delay_shutdown()));
 }
 
 /// Starts a task that handles one item after the other, until the node is closed.

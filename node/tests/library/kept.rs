@@ -82,7 +82,7 @@ async fn stored(node: &Node, role: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn each_consumer_gets_its_messages_and_then_they_go() {
+async fn each_consumer_gets_its_messages_which_then_stay_as_history() {
     within(async {
         let (node, _directory) = one_keeper().await;
         let orders = node.channel("orders").keep(DAY);
@@ -115,7 +115,7 @@ async fn each_consumer_gets_its_messages_and_then_they_go() {
         }
         us.taken().await.unwrap();
         first.taken().await.unwrap();
-        assert_eq!(stored(&node, "orders").await, ["eu"], "the newest of a key");
+        assert_eq!(stored(&node, "orders").await, ["us", "eu"]);
         assert_eq!(info(&node, "orders").await.waiting, 0);
         assert_eq!(
             node.kept("orders")

@@ -555,9 +555,10 @@ impl Cluster {
         );
     }
 
-    /// How many queries the keepers have not answered yet.
+    /// How many queries the keepers have not answered yet, apart from the workers' long polls.
     pub fn unanswered(&self) -> usize {
-        self.nodes.iter().map(|node| node.unanswered.len()).sum()
+        let all = self.nodes.iter().flat_map(|node| &node.unanswered);
+        all.filter(|id| !self.workers.is_polling(**id)).count()
     }
 }
 

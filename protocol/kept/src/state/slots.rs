@@ -208,13 +208,17 @@ impl Slots {
         })
     }
 
-    /// Lets [`expired`](Self::expired) skip the chunks whose earliest slots have gone.
+    /// Lets [`expired`](Self::expired) skip the chunks whose earliest slots have gone, and tightens their bound on due times too.
     pub(crate) fn refresh(&mut self, now_ms: u64) {
         let chunks = self.chunks.values_mut();
         for chunk in chunks.filter(|chunk| chunk.expires_ms_min <= now_ms) {
             let times = chunk.slots.iter().map(|packed| packed.unpack().expires_ms);
             let earliest = times.min().unwrap_or(MS_MAX);
-            Arc::make_mut(chunk).expires_ms_min = earliest;
+            let due = chunk.slots.iter().map(|packed| packed.unpack().due_ms);
+            let latest = due.max().unwrap_or(0);
+            let chunk = Arc::make_mut(chunk);
+            chunk.expires_ms_min = earliest;
+            chunk.due_ms_max = latest;
         }
     }
 

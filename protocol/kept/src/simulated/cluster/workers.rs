@@ -5,16 +5,32 @@ use std::collections::BTreeMap;
 use rolecast_queue::{AttemptId, Outcome};
 
 use super::{CLIENT, Cluster, Event, Input};
-use crate::{ConsumerId, LeaseTerms, News, Pull, Query, QueryId, Reply, Report, Reports};
+use crate::{
+    ConsumerId, Delivery, LeaseTerms, News, Pull, Query, QueryId, Reply, Report, Reports, Verdict,
+};
 
 /// How often a worker renews its leases, and pulls again after a refusal.
 const WAKE_MS: u64 = 200;
+/// Unlike a renewal, such a claim adds nothing to the log.
+const CLAIM: News = News::Claim {
+    margin_ms: 0,
+    is_recorded: false,
+};
 
 #[derive(Default)]
 pub(super) struct Workers {
     all: BTreeMap<(usize, ConsumerId), Worker>,
     /// The unanswered queries, with their workers.
     queries: BTreeMap<QueryId, (ConsumerId, u64)>,
+    /// The deliveries that a worker may begin once this query has claimed them.
+    claims: BTreeMap<QueryId, Vec<Delivery>>,
+}
+
+impl Workers {
+    /// Whether a query is the latest pull of a worker.
+    pub(super) fn is_polling(&self, query: QueryId) -> bool {
+        self.all.values().any(|worker| worker.pull == Some(query))
+    }
 }
 
 #[derive(Default)]
@@ -55,13 +71,8 @@ impl Cluster {
         let Some(worker) = worker.filter(|own| own.incarnation == incarnation) else {
             return;
         };
-        // Unlike a renewal, such a claim adds nothing to the log.
-        let claim = News::Claim {
-            margin_ms: 0,
-            is_recorded: false,
-        };
         let held = worker.held.values();
-        let claims = Vec::from_iter(held.map(|terms| report_of(*terms, claim.clone())));
+        let claims = Vec::from_iter(held.map(|terms| report_of(*terms, CLAIM)));
         if worker.pull.is_none() && worker.window > 0 {
             self.report(node, id, Vec::new(), true);
         }
@@ -79,6 +90,7 @@ impl Cluster {
 
     /// Handles the reply to a worker's query. Returns any other as an event.
     pub(super) fn on_reply(&mut self, node: usize, query: QueryId, reply: Option<Reply>) {
+        let claimed = self.workers.claims.remove(&query).unwrap_or_default();
         let Some((id, incarnation)) = self.workers.queries.remove(&query) else {
             return self.events.push_back(Event::Reply(query, reply));
         };
@@ -87,23 +99,50 @@ impl Cluster {
             return;
         };
         let was_latest = worker.pull.take_if(|own| *own == query).is_some();
-        let Some(Reply::Verdicts(_, handout)) = reply else {
-            return;
+        let (verdicts, handout) = match reply {
+            Some(Reply::Verdicts(verdicts, handout)) => (verdicts, handout),
+            _ => Default::default(),
         };
-        let deliveries = handout.deliveries;
-        (worker.held).extend(deliveries.iter().map(|one| (one.attempt, one.terms)));
+        (worker.held).extend(
+            handout
+                .deliveries
+                .iter()
+                .map(|one| (one.attempt, one.terms)),
+        );
+        let (offered, mut deliveries): (Vec<_>, Vec<_>) =
+            (handout.deliveries.into_iter()).partition(|one| one.terms.needs_claim());
+        let mut refused = Vec::new();
+        for (index, delivery) in claimed.into_iter().enumerate() {
+            if verdicts.get(index) == Some(&Verdict::Accepted) {
+                deliveries.push(delivery);
+            } else {
+                refused.push(delivery.terms);
+            }
+        }
         if was_latest && handout.is_served && worker.window > 0 {
             self.report(node, &id, Vec::new(), true);
+        }
+        for terms in refused {
+            self.end_attempt(node, &id, terms, Outcome::Returned);
+        }
+        if !offered.is_empty() {
+            let claims = Vec::from_iter(offered.iter().map(|one| report_of(one.terms, CLAIM)));
+            let query = self.report(node, &id, claims, false);
+            self.workers.claims.extend(query.zip(Some(offered)));
         }
         if !deliveries.is_empty() {
             self.events.push_back(Event::Handed(node, id, deliveries));
         }
     }
 
-    fn report(&mut self, node: usize, id: &ConsumerId, reports: Vec<Report>, pulls: bool) {
-        let Some(store) = self.status(node).and_then(|own| own.affiliation?.store) else {
-            return;
-        };
+    fn report(
+        &mut self,
+        node: usize,
+        id: &ConsumerId,
+        reports: Vec<Report>,
+        pulls: bool,
+    ) -> Option<QueryId> {
+        let store = self.status(node)?.affiliation?.store?;
         self.queries += 1;
         let query = QueryId(self.queries);
         let worker = self.workers.all.get_mut(&(node, id.clone()));
@@ -127,6 +166,7 @@ impl Cluster {
         };
         (self.workers.queries).insert(query, (id.clone(), incarnation));
         self.give(node, Input::Query(query, CLIENT, Query::Report(reports)));
+        Some(query)
     }
 }
 
