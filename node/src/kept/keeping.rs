@@ -3,7 +3,7 @@
 //! A leader's entries travel as a request, and the follower's next packet as the reply. As two unicasts, each would cost a further datagram for its confirmation.
 //! The reply is empty if another such request comes first. All other packets are unicasts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -112,6 +112,7 @@ impl KeeperTask {
         let mut own_seat = self.core.electors().watch_own_seat();
         // The seat may have changed since the thread was started with it.
         own_seat.mark_changed();
+        let mut silent = self.core.watch_silent_peers();
         let mut stops = std::pin::pin!(stops);
         let mut items = Vec::new();
         loop {
@@ -123,6 +124,7 @@ impl KeeperTask {
                     self.find_peers().await;
                 }
                 _ = own_seat.changed() => self.inputs.send(Input::Seat(*own_seat.borrow_and_update())),
+                Ok(()) = silent.changed() => self.report_silent(&silent.borrow_and_update()),
                 event = self.events.recv() => self.on_event(event?),
                 // Replies commit entries, so a flood of queries must not keep them waiting.
                 arrived = self.in_flight.next() => self.on_arrived(arrived),
@@ -154,6 +156,12 @@ impl KeeperTask {
         nodes.retain(|node| *node != self.core.id() && self.core.rights_of(*node).is_all());
         self.peers = nodes.iter().map(|node| (*node, Peer::default())).collect();
         self.inputs.send(Input::Nodes(nodes.into_iter().collect()));
+    }
+
+    fn report_silent(&self, nodes: &BTreeSet<NodeId>) {
+        for node in nodes.iter().filter(|node| self.peers.contains_key(node)) {
+            self.inputs.send(Input::Silent(*node));
+        }
     }
 
     fn on_item(&mut self, item: InboxItem) {

@@ -76,6 +76,8 @@ pub(super) enum Input {
     Seat(OwnSeat),
     /// The other nodes that have a keeper.
     Nodes(BTreeSet<NodeId>),
+    /// The node of another keeper has stopped acknowledging.
+    Silent(NodeId),
     Stop,
 }
 
@@ -538,6 +540,7 @@ impl KeeperThread {
             },
             Input::Workers(consumer, nodes) => keeper.set_workers(&consumer, nodes),
             Input::Seat(_) | Input::Nodes(_) => self.describe_mesh(),
+            Input::Silent(node) => keeper.handle_silence(node),
             Input::Stop => keeper.hand_over()?,
         }
         Ok(())

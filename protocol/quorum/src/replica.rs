@@ -301,9 +301,11 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Reports that a voter's node has fallen silent, so that a leader sends its entries at once to another follower.
-    pub(crate) fn handle_silence(&mut self, voter: usize) {
-        if let RaftRole::Leader(leader) = &mut self.role {
-            leader.followers[voter].is_reported_silent = true;
+    pub fn handle_silence(&mut self, voter: usize) {
+        if let RaftRole::Leader(leader) = &mut self.role
+            && let Some(follower) = leader.followers.get_mut(voter)
+        {
+            follower.is_reported_silent = true;
             self.replicate();
         }
     }

@@ -22,6 +22,15 @@ impl Keeper {
         }
     }
 
+    /// Reports that a node has fallen silent, so that commits do not wait for its keeper.
+    pub fn handle_silence(&mut self, node: NodeId) {
+        let seat = (1..=SEATS_MAX).find(|&seat| self.peers.node_in(seat) == Some(node));
+        if let (Phase::Voting(replica), Some(seat)) = (&mut self.phase, seat) {
+            replica.handle_silence(usize::from(seat - 1));
+            self.drain_replica();
+        }
+    }
+
     /// Reports whether this node's elector has the seat. This decides between two keepers that claim a seat, when the log cannot.
     pub fn set_seated(&mut self, is_seated: bool) {
         let has_changed = std::mem::replace(&mut self.is_seated, is_seated) != is_seated;

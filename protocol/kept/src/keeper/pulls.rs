@@ -266,11 +266,7 @@ impl Leader<'_> {
         };
         let restriction = scheduler.restriction_of(turn, state, position);
         let claim_ms = scheduler.workers.claim_ms(grant.worker);
-        scheduler.unload(position);
-        let selected = scheduler
-            .get_mut(position)
-            .expect("its grant was just found");
-        let attempts = policy_of(consumer, selected.kind).attempts;
+        let attempts = policy_of(consumer, scheduler.selected[&position].kind).attempts;
         let runs_once = attempts == 1;
         // If an earlier attempt has had no outcome, the message may have killed a leader.
         let is_suspect = progress.attempts > progress.failures.saturating_add(1);
@@ -281,6 +277,15 @@ impl Leader<'_> {
             is_recorded: is_last || is_suspect,
             ..terms
         };
+        // A requeue or a change of settings since the selection may rule out prefetching.
+        if grant.is_ahead && terms.needs_claim() {
+            self.take_back(turn, scheduler, &fetched);
+            return None;
+        }
+        scheduler.unload(position);
+        let selected = scheduler
+            .get_mut(position)
+            .expect("its grant was just found");
         selected.needs_claim = terms.needs_claim();
         selected.stage = if grant.is_ahead || selected.needs_claim {
             Stage::Offered(terms.attempt)

@@ -24,6 +24,8 @@ pub(super) struct Workers {
     queries: BTreeMap<QueryId, (ConsumerId, u64)>,
     /// The deliveries that a worker may begin once this query has claimed them.
     claims: BTreeMap<QueryId, Vec<Delivery>>,
+    /// The outcome that each query carries.
+    ends: BTreeMap<QueryId, Report>,
 }
 
 impl Workers {
@@ -40,6 +42,8 @@ struct Worker {
     held: BTreeMap<AttemptId, LeaseTerms>,
     /// Its latest pull, until that is answered.
     pull: Option<QueryId>,
+    /// The outcomes that the leader has not taken, and that it reports again when it wakes.
+    unreported: Vec<Report>,
 }
 
 impl Cluster {
@@ -63,18 +67,27 @@ impl Cluster {
         if let Some(worker) = self.workers.all.get_mut(&(node, id.clone())) {
             worker.held.remove(&terms.attempt);
         }
-        self.report(node, id, vec![report_of(terms, News::End(end))], true);
+        self.report_end(node, id, report_of(terms, News::End(end)));
+    }
+
+    fn report_end(&mut self, node: usize, id: &ConsumerId, end: Report) {
+        let query = self.report(node, id, vec![end.clone()], true);
+        self.workers.ends.extend(query.zip(Some(end)));
     }
 
     pub(super) fn wake_worker(&mut self, node: usize, id: &ConsumerId, incarnation: u64) {
-        let worker = self.workers.all.get(&(node, id.clone()));
+        let worker = self.workers.all.get_mut(&(node, id.clone()));
         let Some(worker) = worker.filter(|own| own.incarnation == incarnation) else {
             return;
         };
+        let unreported = std::mem::take(&mut worker.unreported);
         let held = worker.held.values();
         let claims = Vec::from_iter(held.map(|terms| report_of(*terms, CLAIM)));
         if worker.pull.is_none() && worker.window > 0 {
             self.report(node, id, Vec::new(), true);
+        }
+        for end in unreported {
+            self.report_end(node, id, end);
         }
         if !claims.is_empty() {
             self.report(node, id, claims, false);
@@ -90,6 +103,7 @@ impl Cluster {
 
     /// Handles the reply to a worker's query. Returns any other as an event.
     pub(super) fn on_reply(&mut self, node: usize, query: QueryId, reply: Option<Reply>) {
+        let end = self.workers.ends.remove(&query);
         let claimed = self.workers.claims.remove(&query).unwrap_or_default();
         let Some((id, incarnation)) = self.workers.queries.remove(&query) else {
             return self.events.push_back(Event::Reply(query, reply));
@@ -111,6 +125,9 @@ impl Cluster {
         );
         let (offered, mut deliveries): (Vec<_>, Vec<_>) =
             (handout.deliveries.into_iter()).partition(|one| one.terms.needs_claim());
+        if matches!(verdicts[..], [] | [Verdict::Missing]) {
+            worker.unreported.extend(end);
+        }
         let mut refused = Vec::new();
         for (index, delivery) in claimed.into_iter().enumerate() {
             if verdicts.get(index) == Some(&Verdict::Accepted) {
