@@ -68,9 +68,9 @@ export! {
         fn check(self: Self) -> Pin<Box<dyn Future<Output = Result<(), StartError>>>>;
         /// Makes the node use the budget of another node in this process.
         fn share_memory(self: Self, memory: Memory) -> Self;
-        /// Replaces the system's DNS resolver, for tests.
+        /// Replaces the system's DNS resolver, for simulators and tests.
         #[cfg(feature = "simulation")]
-        fn resolver(self: Self, look_up: impl Fn(&str) -> Option<std::net::SocketAddr> + Send + Sync + 'static) -> Self;
+        fn resolver(self: Self, look_up: impl Fn(&str) -> Vec<std::net::SocketAddr> + Send + Sync + 'static) -> Self;
     }
 
     trait NodeExt for Node {

@@ -50,7 +50,7 @@ use std::net::SocketAddr;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName};
@@ -186,6 +186,14 @@ impl Node {
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.shared().epoch()
+    }
+
+    /// The time by the wall clock of this node's machine, to the millisecond.
+    ///
+    /// Call it instead of [`SystemTime::now`] in code that is tested in the simulator, where each machine has its own virtual wall clock.
+    #[must_use]
+    pub fn wall_clock(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_millis(self.shared().clock.wall_ms())
     }
 
     /// Takes up a role, and returns the inbox that receives its messages.

@@ -136,7 +136,9 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     let (own, mut seeds) = look_up_names(&mut builder, surroundings.resolver.clone()).await?;
     let listen = own.listen(&seeds);
     let source = std::mem::replace(&mut builder.trust, TrustSource::None);
-    let (state, own_trust) = identity(source, state_dir, surroundings.key()).await?;
+    let simulated_dir = simulated_state_dir(&builder, elector);
+    let key = surroundings.key(simulated_dir.as_deref());
+    let (state, own_trust) = identity(source, state_dir, key).await?;
     let trust = own_trust.trust.clone();
     let id = trust.node_id();
     if trust.may().is_guest() {
@@ -158,10 +160,7 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     }
     record.check()?;
     let store = match elector {
-        Some(flag) => {
-            let path = builder.state_dir.clone();
-            elector_store(&mut surroundings, flag, state.clone(), path).await?
-        }
+        Some(_) => elector_store(&mut surroundings, state.clone(), simulated_dir).await?,
         None => None,
     };
     let elector = elector.map(|flag| (flag.seat, Size::at_start(flag, store.as_ref())));
@@ -236,17 +235,17 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
         lock,
     )
     .spawn();
-    tokio::spawn(boxed(seeds.follow(Arc::clone(&shared), seed)));
+    tasks.spawn(boxed(seeds.follow(Arc::clone(&shared), seed)));
     let span = tracing::error_span!("node", %id);
     let agent = Agent::new(&Core::new(&shared), agent_commands);
     tasks.spawn(boxed(agent.run()).instrument(span.clone()));
     tasks.spawn(boxed(kept::report_attempts(Core::new(&shared))).instrument(span.clone()));
     if shared.trust.needs_watching() {
-        tokio::spawn(boxed(trust::watch(Arc::clone(&shared))).instrument(span.clone()));
+        tasks.spawn(boxed(trust::watch(Arc::clone(&shared))).instrument(span.clone()));
     }
     #[cfg(unix)]
     if let Some(attachment) = attachment {
-        tokio::spawn(boxed(attachment.keep(Arc::clone(&shared))).instrument(span.clone()));
+        tasks.spawn(boxed(attachment.keep(Arc::clone(&shared))).instrument(span.clone()));
     }
     if let Some((seat, size)) = elector {
         let voting = serve(Core::new(&shared), seat, size, store, seed);
@@ -279,12 +278,12 @@ async fn attach(
         std::mem::replace(&mut builder.trust, TrustSource::None),
         state_dir,
     ) {
-        (TrustSource::None, None) => Credentials::Key(surroundings.key()),
+        (TrustSource::None, None) => Credentials::Key(surroundings.key(None)),
         (TrustSource::None, Some(dir)) => {
             Credentials::Key(beside_the_runtime(move || StateDir::open(dir)?.key()).await?)
         }
         (own, dir) => {
-            let own = identity(own, dir, surroundings.key()).await?.1;
+            let own = identity(own, dir, surroundings.key(None)).await?.1;
             if own.trust.may().is_guest() {
                 return Err(trust::needs_secret("attaching at a daemon's socket"));
             }
@@ -340,19 +339,23 @@ fn elector_seat(builder: &NodeBuilder) -> Result<Option<SeatNumber>, StartError>
     Ok(Some(number))
 }
 
+/// The state directory on a simulated machine, which gives one of several electors a directory even if the test names none.
+fn simulated_state_dir(builder: &NodeBuilder, elector: Option<SeatNumber>) -> Option<PathBuf> {
+    let needs_one = elector.is_some_and(|number| number.seats > 1);
+    let named = builder.state_dir.clone();
+    named.or_else(|| needs_one.then(|| "state".into()))
+}
+
 /// Where an elector stores what it remembers: in the state directory, or at its `path` on a simulated disk.
-///
-/// A simulated machine gives one of several electors a directory even if the test names none.
 #[cfg_attr(not(feature = "simulation"), expect(unused_variables))]
 async fn elector_store(
     surroundings: &mut Surroundings,
-    number: SeatNumber,
     state: Option<StateDir>,
     path: Option<PathBuf>,
 ) -> Result<Option<Store>, StartError> {
     #[cfg(feature = "simulation")]
     if let Some(disk) = surroundings.disk.clone()
-        && let Some(path) = path.or_else(|| (number.seats > 1).then(|| "state".into()))
+        && let Some(path) = path
     {
         return Store::simulated(disk, path, surroundings.engine_seed()).map(Some);
     }

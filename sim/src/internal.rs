@@ -15,6 +15,7 @@ use crate::{Check, Sim, Verdict};
 
 /// Runs a test with one seed, and returns its failure instead of panicking.
 ///
+/// Places [keep their keys](Sim::keep_keys). All tasks share one runtime, which is faster, so only those of [`Sim::spawn`] itself belong to a place.
 /// If the run blocks its thread, this prints `replay` and ends the process.
 pub fn run_seed<Ending: Future<Output: Verdict>>(
     check: &Check,
@@ -22,6 +23,9 @@ pub fn run_seed<Ending: Future<Output: Verdict>>(
     test: &impl Fn(Sim) -> Ending,
     replay: String,
 ) -> Option<String> {
-    let (_, failure) = check.run_seed(seed, test, replay);
-    failure
+    let test = |sim: Sim| {
+        sim.keep_keys();
+        test(sim)
+    };
+    check.run_seed(seed, &test, None, None, replay).failure
 }

@@ -4,14 +4,16 @@
 //! [`Sim`] is the handle through which the test starts nodes and injects faults.
 //!
 //! The nodes are whole nodes, with QUIC and TLS, on a UDP network in memory.
-//! Everything runs on one thread, in a tokio runtime with a paused clock: when no task has anything to do, time moves on to the next timer.
+//! Everything runs on one thread, on a virtual clock: when no task has anything to do, time moves on to the next timer.
 
 // The network and the machines can do more than a `Sim` asks of them, and only `internal` exports that.
 #![cfg_attr(not(feature = "internal"), allow(dead_code, unreachable_pub))]
 
+mod chaos;
 mod clock;
 #[cfg(feature = "internal")]
 pub mod internal;
+mod log;
 mod network;
 mod panics;
 mod place;
@@ -21,6 +23,7 @@ mod runner;
 mod runtime;
 mod sim;
 
+pub use log::log_writer;
 pub use runner::{Check, Verdict, check, millis, secs};
 pub use sim::{Outage, Sim};
 

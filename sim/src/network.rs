@@ -24,6 +24,7 @@ use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use rolecast_membership::Time;
 use siphasher::sip::SipHasher13;
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep_until};
 
 use self::rule::{Fate, Rule, RuleId, Ruling};
@@ -54,6 +55,8 @@ struct State {
     seed: u64,
     shape: Shape,
     start: Instant,
+    /// The runtime of the courier, whose clock is the network's.
+    runtime: Handle,
     ports: BTreeMap<SocketAddr, Port>,
     paths: BTreeMap<Edge, Path>,
     rules: BTreeMap<RuleId, Rule>,
@@ -121,6 +124,7 @@ impl Network {
             seed,
             shape,
             start: Instant::now(),
+            runtime: Handle::current(),
             ports: BTreeMap::new(),
             paths: BTreeMap::new(),
             rules: BTreeMap::new(),
@@ -144,6 +148,11 @@ impl Network {
     /// When the network started, on the runtime's clock.
     pub fn started(&self) -> Instant {
         self.state().start
+    }
+
+    /// The runtime in which the network was started.
+    pub(crate) fn runtime(&self) -> Handle {
+        self.state().runtime.clone()
     }
 
     /// Opens a port; what arrives at an address without one is lost.
@@ -298,6 +307,7 @@ impl Network {
 
 impl State {
     fn now(&self) -> Time {
+        let _context = self.runtime.enter();
         Time::ZERO + self.start.elapsed()
     }
 

@@ -44,7 +44,8 @@ pub struct Start {
     pub clock: Clock,
     /// Whether its epoch is later than the wall clock would give.
     pub past_clock: bool,
-    key: NodeKey,
+    /// The key that its node would generate.
+    pub(crate) key: NodeKey,
     epoch: Epoch,
     seed: [u8; 32],
 }
@@ -74,6 +75,11 @@ impl NodePlace {
     /// Sets the date wrong by so much, or right again.
     pub fn set_date_error(&mut self, error_ms: i64) {
         self.date_error_ms = error_ms;
+    }
+
+    /// Sets the wall clock to these milliseconds since 1970.
+    pub(crate) fn set_wall_ms(&mut self, now: Time, wall_ms: u64) {
+        self.date_error_ms += wall_ms.wrapping_sub(self.wall_ms(now)).cast_signed();
     }
 
     /// What the wall clock shows, in milliseconds since 1970.
@@ -115,7 +121,7 @@ impl NodePlace {
         let clock = Epoch(EPOCH_START.saturating_add_signed(shown_ms));
         let past_clock = clock <= self.last_epoch;
         self.last_epoch = clock.max(Epoch(self.last_epoch.0 + 1));
-        let process = Process::starting_at(self.wall_ms(network.now()));
+        let process = Process::new(slot.into(), network.runtime(), self.wall_ms(network.now()));
         if self.clock != Clock::default() {
             process.set_clock(self.clock, network.started().into_std());
         }
@@ -137,12 +143,13 @@ impl NodePlace {
 impl Start {
     /// What its node takes from outside.
     pub fn environment(&self, network: &Network, witness: Option<Box<dyn Witness>>) -> Environment {
+        let key = self.key.clone();
         Environment {
             socket: NodeSocket::Abstract {
                 socket: Arc::new(Socket::open(network, self.addr)),
                 runtime: Arc::new(self.process.clone()),
             },
-            key: self.key.clone(),
+            key: Box::new(move |_| key.clone()),
             epoch: self.epoch,
             seed: self.seed,
             clock: Some(Arc::new(self.process.clone())),

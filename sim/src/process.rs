@@ -13,15 +13,20 @@ use std::time::{Duration, Instant};
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use rolecast::simulation::OwnClock;
 use rolecast_membership::Time;
+use tokio::runtime::Handle;
 
 use crate::clock::Clock;
+use crate::log;
 
 /// The tasks of one process; cheap to clone.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Process(Arc<Inner>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Inner {
+    place: usize,
+    /// The runtime of the node's tasks and timers, whichever runtime starts them.
+    main: Handle,
     state: AtomicU8,
     tasks: Mutex<Tasks>,
     clock: Mutex<Option<SetClock>>,
@@ -30,7 +35,7 @@ struct Inner {
     /// Whether it was set since the driver asked.
     news: AtomicBool,
     /// A moment of the runtime's clock, and the wall clock's milliseconds since 1970 at that moment.
-    wall: Mutex<Option<(tokio::time::Instant, u64)>>,
+    wall: Mutex<(Instant, u64)>,
 }
 
 /// A clock that does not run as the runtime's does.
@@ -46,40 +51,72 @@ struct Tasks {
     last: u64,
     /// By the order in which they were started.
     wakers: BTreeMap<u64, Waker>,
+    /// The caller of [`Process::poll_stopped`].
+    on_stop: Option<Waker>,
 }
 
 impl Process {
-    /// A process whose wall clock shows these milliseconds since 1970 at this moment.
-    pub(crate) fn starting_at(wall_ms: u64) -> Self {
-        let process = Process::default();
-        process.set_wall_clock(wall_ms);
-        process
+    /// A process at this place, whose wall clock shows these milliseconds since 1970 at this moment.
+    pub(crate) fn new(place: usize, main: Handle, wall_ms: u64) -> Self {
+        let now = now_in(&main);
+        Process(Arc::new(Inner {
+            place,
+            main,
+            state: AtomicU8::new(RUNNING),
+            tasks: Mutex::default(),
+            clock: Mutex::default(),
+            set: AtomicU64::new(0),
+            news: AtomicBool::new(false),
+            wall: Mutex::new((now, wall_ms)),
+        }))
+    }
+
+    pub(crate) fn place(&self) -> usize {
+        self.0.place
     }
 
     /// Its wall clock shows these milliseconds since 1970 at this moment.
     pub fn set_wall_clock(&self, wall_ms: u64) {
-        *self.wall() = Some((tokio::time::Instant::now(), wall_ms));
+        *self.wall() = (now_in(&self.0.main), wall_ms);
     }
 
-    fn wall(&self) -> MutexGuard<'_, Option<(tokio::time::Instant, u64)>> {
+    fn wall(&self) -> MutexGuard<'_, (Instant, u64)> {
         self.0.wall.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a task of this process.
+    /// Starts a task of this process in the main runtime. What that task starts with `tokio::spawn` belongs to no process.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_in(&self.0.main, Box::pin(task));
+    }
+
+    /// Starts a task of this process in the given runtime.
+    pub(crate) fn spawn_in(
+        &self,
+        runtime: &Handle,
+        task: Pin<Box<dyn Future<Output = ()> + Send>>,
+    ) {
         let number = {
             let mut tasks = self.tasks();
             tasks.last += 1;
             tasks.last
         };
-        tokio::spawn(Task {
+        runtime.spawn(Task {
             process: self.clone(),
             number,
             known: false,
             polls: 0,
             counted_at: None,
-            future: Some(Box::pin(task)),
+            future: Some(task),
         });
+    }
+
+    /// Ready while the process is paused or dead. Only the last caller is woken.
+    pub(crate) fn poll_stopped(&self, cx: &Context<'_>) -> Poll<()> {
+        if !self.is_running() {
+            return Poll::Ready(());
+        }
+        self.tasks().on_stop = Some(cx.waker().clone());
+        Poll::Pending
     }
 
     /// No task runs from here on, until [`Process::resume`].
@@ -88,6 +125,7 @@ impl Process {
             self.0
                 .state
                 .compare_exchange(RUNNING, PAUSED, Ordering::Relaxed, Ordering::Relaxed);
+        self.report_stop();
     }
 
     /// Tasks run again.
@@ -104,7 +142,13 @@ impl Process {
     /// No task runs ever again; all are dropped.
     pub fn kill(&self) {
         self.0.state.store(DEAD, Ordering::Relaxed);
+        self.report_stop();
         self.wake_all();
+    }
+
+    fn report_stop(&self) {
+        let waker = self.tasks().on_stop.take();
+        waker.into_iter().for_each(Waker::wake);
     }
 
     /// Its clock runs like this from here on.
@@ -143,6 +187,11 @@ impl Process {
     /// Whether it was killed.
     pub fn is_dead(&self) -> bool {
         self.state() == DEAD
+    }
+
+    /// Whether it is neither paused nor dead.
+    pub(crate) fn is_running(&self) -> bool {
+        self.state() == RUNNING
     }
 
     fn state(&self) -> u8 {
@@ -199,6 +248,7 @@ impl Future for Task {
             this.process.tasks().wakers.insert(this.number, waker);
         }
         this.count_poll();
+        let _place = log::enter(this.process.place());
         match (this.process.state(), &mut this.future) {
             (RUNNING, Some(future)) => future.as_mut().poll(cx),
             (PAUSED, Some(_)) => Poll::Pending,
@@ -231,8 +281,8 @@ impl OwnClock for Process {
     }
 
     fn wall_ms(&self) -> u64 {
-        let wall = *self.wall();
-        wall.map_or(0, |(at, ms)| ms + at.elapsed().as_millis() as u64)
+        let (at, ms) = *self.wall();
+        ms + (now_in(&self.0.main) - at).as_millis() as u64
     }
 }
 
@@ -267,6 +317,7 @@ impl AsyncTimer for Timer {
 /// QUIC's tasks, and the transport's and the driver's, are tasks of the process; its timers are tokio's, by the process's clock.
 impl Runtime for Process {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
+        let _context = self.0.main.enter();
         Box::pin(Timer {
             process: self.clone(),
             at,
@@ -276,7 +327,7 @@ impl Runtime for Process {
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        Process::spawn(self, future);
+        self.spawn_in(&self.0.main, future);
     }
 
     fn wrap_udp_socket(&self, _: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
@@ -284,8 +335,14 @@ impl Runtime for Process {
     }
 
     fn now(&self) -> Instant {
-        self.shown(TokioRuntime.now())
+        self.shown(now_in(&self.0.main))
     }
+}
+
+/// What the clock of this runtime shows.
+fn now_in(runtime: &Handle) -> Instant {
+    let _context = runtime.enter();
+    TokioRuntime.now()
 }
 
 /// No deadline is further away.
@@ -303,7 +360,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn tasks_are_held_up_and_killed() {
-        let process = Process::default();
+        let process = Process::new(0, Handle::current(), 0);
         let (sender, mut receiver) = mpsc::unbounded_channel();
         process.spawn(async move {
             for number in 0.. {
@@ -325,7 +382,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timers_follow_the_clock_of_the_process() {
-        let process = Process::default();
+        let process = Process::new(0, Handle::current(), 0);
         let start = TokioRuntime.now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let due = |timer: Pin<Box<dyn AsyncTimer>>| async move {

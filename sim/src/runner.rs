@@ -7,15 +7,17 @@ use std::future::Future;
 use std::io::Write as _;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use crate::Sim;
+use crate::chaos::{Fault, Faults, shrink};
 use crate::panics::{Listening, said};
-use crate::runtime::seeded_runtime;
+use crate::runtime::{Programs, Scheduler};
+use crate::{Sim, log};
 
 /// Runs a test of a program on a mesh of real nodes in virtual time, once for each of 32 seeds.
 ///
@@ -26,7 +28,8 @@ use crate::runtime::seeded_runtime;
 /// Build the tests with `--cfg tokio_unstable`, so that the seed also decides which ready branch a `tokio::select!` takes.
 ///
 /// - `ROLECAST_SIM_SEED=17` runs this seed only;
-/// - `ROLECAST_SIM_SEEDS=0..1000` runs these instead.
+/// - `ROLECAST_SIM_SEEDS=0..1000` runs these instead;
+/// - `ROLECAST_SIM_FAULTS=2,7`, together with `ROLECAST_SIM_SEED`, leaves out the other faults of [`Sim::chaos`].
 ///
 /// ```
 /// use rolecast::InboxItem;
@@ -182,27 +185,64 @@ impl Check {
         );
         let asked = asked_for();
         let is_replay = matches!(asked, Some(Asked::Only(_)));
+        let only = asked_faults().filter(|_| is_replay);
         for seed in self.wanted(asked) {
-            let (ended, failure) = self.run_seed(seed, &test, how_to_replay(seed));
-            let Some(failure) = failure else {
-                if is_replay {
-                    print_uncaptured(&format!("\nseed {seed} {PASSED}\n{}", likely_causes()));
-                }
-                continue;
+            let run = |only: Option<BTreeSet<usize>>| {
+                let replay = how_to_replay(seed, only.as_ref());
+                self.run_seed(seed, &test, Some(Programs::default()), only, replay)
             };
-            // A repetition may take another course, and never end.
-            eprintln!("seed {seed} failed, and runs once more: {failure}");
-            let (ended_again, failure_again) = self.run_seed(seed, &test, how_to_replay(seed));
-            let hint = if ended_again != ended || failure_again.is_none() {
-                format!("\n{NOT_REPEATED}\n{}", likely_causes())
-            } else if cfg!(tokio_unstable) {
-                String::new()
-            } else {
-                format!("\nthe replay may differ if the test uses {UNSEEDED_TOKIO}\n")
-            };
-            panic!("{failure}\n{hint}\n{}\n", how_to_replay(seed));
+            let first = run(only.clone());
+            if first.failure.is_some() {
+                panic!("{}", examine(seed, first, only, run));
+            } else if is_replay {
+                print_uncaptured(&format!("\nseed {seed} {PASSED}\n{}", likely_causes()));
+            }
         }
     }
+}
+
+/// Runs a seed that has failed again, to see whether it repeats and which faults it needs. Returns the report.
+fn examine(
+    seed: u64,
+    mut failed: Run,
+    mut only: Option<BTreeSet<usize>>,
+    run: impl Fn(Option<BTreeSet<usize>>) -> Run,
+) -> String {
+    // A repetition may take another course, and never end.
+    let failure = failed.failure.as_deref().unwrap_or_default();
+    eprintln!("seed {seed} failed, and runs once more: {failure}");
+    let _muted = log::mute();
+    let again = run(only.clone());
+    let repeats = again.ended == failed.ended && again.failure.is_some();
+    let count = failed.faults.len();
+    if repeats && count > 0 && only.is_none() {
+        let needed = shrink(failed.faults.clone(), |faults| {
+            let fewer = Some(run(Some(faults))).filter(|run| run.failure.is_some())?;
+            failed = fewer;
+            Some(failed.faults.clone())
+        });
+        only = Some(needed.iter().map(|fault| fault.number).collect());
+    }
+    let faults = match &failed.faults[..] {
+        _ if count == 0 => String::new(),
+        [] => "\nthe test also fails without any random fault\n".to_owned(),
+        faults => {
+            let lines: Vec<String> = faults.iter().map(Fault::to_string).collect();
+            let left_out = count - faults.len();
+            let lines = lines.join("\n");
+            format!("\nthe faults that led to it ({left_out} more were left out):\n{lines}\n")
+        }
+    };
+    let hint = if !repeats {
+        format!("\n{NOT_REPEATED}\n{}", likely_causes())
+    } else if cfg!(tokio_unstable) {
+        String::new()
+    } else {
+        format!("\nthe replay may differ if the test uses {UNSEEDED_TOKIO}\n")
+    };
+    let failure = failed.failure.unwrap_or_default();
+    let replay = how_to_replay(seed, only.as_ref());
+    format!("{failure}\n{faults}{hint}\n{replay}\n")
 }
 
 impl Check {
@@ -226,15 +266,17 @@ impl Check {
         listed.into_iter().chain(ranges)
     }
 
-    /// Runs the test with one seed; says how far it came, and what failed, if anything did.
+    /// Runs the test with one seed, and with `only` these random faults, if given.
     ///
     /// If the run blocks its thread, the watchdog prints `replay` and ends the process.
     pub(crate) fn run_seed<Test, Ending>(
         &self,
         seed: u64,
         test: &Test,
+        programs: Option<Programs>,
+        only: Option<BTreeSet<usize>>,
         replay: String,
-    ) -> (Extent, Option<String>)
+    ) -> Run
     where
         Test: Fn(Sim) -> Ending,
         Ending: Future<Output: Verdict>,
@@ -242,16 +284,17 @@ impl Check {
         let listening = Listening::start();
         let watchdog = Watchdog::start(replay, self.stands_still);
         let mut ended = Extent::default();
+        let faults = Arc::new(Faults::new(only));
         let run = || {
-            let pats = Arc::clone(&watchdog.pats);
-            let pat = move || {
-                pats.fetch_add(1, Ordering::Relaxed);
-            };
-            seeded_runtime(seed, pat).block_on(async {
-                let sim = Sim::new(seed);
+            let scheduler = Scheduler::new(seed, programs.clone(), Arc::clone(&watchdog.pats));
+            let mut verdict = Ok(());
+            scheduler.run(pin!(async {
+                let _logged = log::start_run();
+                let sim = Sim::new(seed, programs, Arc::clone(&faults));
                 let _until = Until(&sim, &mut ended);
-                to_its_end(test(sim.clone()), self.within, &listening).await
-            })
+                verdict = to_its_end(test(sim.clone()), self.within, &listening).await;
+            }));
+            verdict
         };
         // The test fails even if another panic hook has replaced ours, or the panic is resumed.
         let verdict = catch_unwind(AssertUnwindSafe(run));
@@ -274,8 +317,21 @@ impl Check {
                 what
             }
         });
-        (ended, failure)
+        Run {
+            ended,
+            failure,
+            faults: faults.begun(),
+        }
     }
+}
+
+/// The result of one run.
+pub(crate) struct Run {
+    ended: Extent,
+    /// What failed, if anything did.
+    pub(crate) failure: Option<String>,
+    /// The random faults that had begun.
+    faults: Vec<Fault>,
 }
 
 /// What the environment asks for.
@@ -288,7 +344,7 @@ enum Asked {
 
 /// How far a run came.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Extent {
+struct Extent {
     /// How much virtual time has passed.
     at: Duration,
     /// How many datagrams were sent, and how many bytes.
@@ -378,8 +434,8 @@ fn likely_causes() -> String {
     )
 }
 
-/// The command that runs the present test with this seed alone.
-fn how_to_replay(seed: u64) -> String {
+/// The command that runs the present test with this seed alone, and with `only` these random faults, if given.
+fn how_to_replay(seed: u64, only: Option<&BTreeSet<usize>>) -> String {
     let thread = std::thread::current();
     let test = thread.name().filter(|name| *name != "main");
     let ignored = ignored_too(std::env::args_os().skip(1));
@@ -392,7 +448,11 @@ fn how_to_replay(seed: u64) -> String {
         Ok(flags) if flags.contains("tokio_unstable") => " RUSTFLAGS='--cfg tokio_unstable'",
         _ => "",
     };
-    format!("replay: ROLECAST_SIM_SEED={seed}{flags} cargo test{package}{test}")
+    let faults = only.map_or_else(String::new, |only| {
+        let numbers: Vec<String> = only.iter().map(usize::to_string).collect();
+        format!(" ROLECAST_SIM_FAULTS={}", numbers.join(","))
+    });
+    format!("replay: ROLECAST_SIM_SEED={seed}{faults}{flags} cargo test{package}{test}")
 }
 
 /// The flag that this test binary was given to run `#[ignore]` tests, which the replay command has to repeat.
@@ -423,6 +483,17 @@ fn asked_for() -> Option<Asked> {
     Some(Asked::Further(range.unwrap_or_else(|| {
         panic!("ROLECAST_SIM_SEEDS is to be a range of seeds, such as 0..1000, and not {text:?}")
     })))
+}
+
+/// The random faults that the environment names, if it does.
+fn asked_faults() -> Option<BTreeSet<usize>> {
+    let text = std::env::var("ROLECAST_SIM_FAULTS").ok()?;
+    let numbers = text
+        .split_terminator(',')
+        .map(|number| number.trim().parse());
+    Some(numbers.collect::<Result<_, _>>().unwrap_or_else(|_| {
+        panic!("ROLECAST_SIM_FAULTS is to be a list of numbers, such as 2,7, and not {text:?}")
+    }))
 }
 
 /// So many seconds, for tests that are read aloud.

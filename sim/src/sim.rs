@@ -3,22 +3,28 @@
 #[cfg(feature = "internal")]
 mod internal;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use rolecast::simulation::{Sight, Witness};
+use rolecast::internal::NodeBuilderExt as _;
+use rolecast::simulation::{NodeKey, Sight, Witness};
 use rolecast::{MeshSecret, Node, NodeBuilder};
 use rolecast_protocol::Engine;
+use tokio::runtime::Handle;
 
+use crate::chaos::Faults;
 use crate::network::rule::{Dice, Effect, Harm, Rule, RuleId};
-use crate::network::{Edge, Network, Shape, Slot};
+use crate::network::{Edge, Network, Shape, Slot, address};
 use crate::place::{NodePlace, seeded_bytes};
 use crate::process::Process;
-use crate::random::{Purpose, Stream};
+use crate::random::{Purpose, Stream, derive};
+use crate::runtime::Programs;
 
 /// A mesh of real nodes in virtual time, as [`check()`](crate::check()) hands it to a test; cheap to clone.
 ///
@@ -37,6 +43,11 @@ struct Inner {
     network: Network,
     secret: MeshSecret,
     disk: rolecast::simulation::Disk,
+    /// Without it, [`Sim::spawn`] starts its task in the main runtime.
+    programs: Option<Programs>,
+    faults: Arc<Faults>,
+    /// The host names, each with its places.
+    hosts: Arc<Mutex<BTreeMap<String, Vec<usize>>>>,
     state: Mutex<State>,
 }
 
@@ -49,6 +60,8 @@ struct State {
     stream: Stream,
     /// Whether the nodes that are described next get no seeds.
     omits_seeds: bool,
+    /// Whether a node without a state directory gets the key of its predecessor too.
+    keeps_keys: bool,
 }
 
 /// A place and the process that is there.
@@ -56,10 +69,32 @@ struct State {
 struct Spot {
     place: NodePlace,
     addr: Option<SocketAddr>,
-    process: Process,
+    process: Option<Process>,
+    /// The runtime of that process's program, once it has a task.
+    program: Option<Handle>,
+    directories: Arc<Mutex<StateDirs>>,
     /// Whether its node has started, and not left.
     runs: Arc<AtomicBool>,
     entries: Arc<AtomicUsize>,
+}
+
+/// The state directories of one place, as far as they determine a node's id.
+#[derive(Default)]
+struct StateDirs {
+    keys: BTreeMap<PathBuf, NodeKey>,
+    /// The directory of the last node that started.
+    last: Option<PathBuf>,
+}
+
+impl StateDirs {
+    /// The key of a node that starts with this directory, and would otherwise generate `fresh`.
+    fn key(&mut self, directory: Option<&Path>, fresh: NodeKey) -> NodeKey {
+        self.last = directory.map(Path::to_owned);
+        match directory {
+            Some(path) => self.keys.entry(path.to_owned()).or_insert(fresh).clone(),
+            None => fresh,
+        }
+    }
 }
 
 /// Notes whether a node runs, and what its engine keeps for its program.
@@ -78,7 +113,7 @@ impl Witness for Running {
 
 impl Sim {
     /// A mesh without nodes; must be made inside a runtime with a paused clock.
-    pub(crate) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64, programs: Option<Programs>, faults: Arc<Faults>) -> Self {
         let mut stream = Stream::new(seed, Purpose::Scenario, 0);
         let slowest_us = *stream.pick(&[200, 2_000, 20_000, 80_000]);
         let shape = Shape {
@@ -90,12 +125,16 @@ impl Sim {
             network: Network::start(seed, shape),
             secret: MeshSecret::from_bytes(seeded_bytes(seed, Purpose::Key, u64::MAX)),
             disk: rolecast::simulation::Disk::default(),
+            programs,
+            faults,
+            hosts: Arc::default(),
             state: Mutex::new(State {
                 places: Vec::new(),
                 rules: 0,
                 broken: Vec::new(),
                 stream: Stream::new(seed, Purpose::Application, 0),
                 omits_seeds: false,
+                keeps_keys: false,
             }),
         }));
         if stream.percent(30) {
@@ -187,37 +226,65 @@ impl Sim {
     /// A [store](NodeBuilder::store) and a [state directory](NodeBuilder::state_dir) lie on the place's simulated disk, where the next process at that place finds them.
     /// One of several [electors](NodeBuilder::elector) gets a state directory there even if you name none.
     pub fn builder(&self) -> NodeBuilder {
-        let slot = {
-            let mut state = self.state();
-            state.places.push(Spot::default());
-            state.places.len() - 1
-        };
-        self.next_incarnation(slot)
+        self.builder_at(self.places())
     }
 
-    /// Describes the next process at this place, with the key and the address of those before, in a later epoch.
+    /// Describes the next process at this place, with the address and the disk of those before. What was there before is killed.
     ///
-    /// What was there before is killed.
+    /// The node has the id of an earlier one only if both have the same [state directory](NodeBuilder::state_dir).
+    /// The place may be the next one, as in [`Sim::builder`].
     ///
     /// # Panics
-    /// If nothing was ever started at this place.
+    /// If nothing was ever started at the place before this one.
     #[track_caller]
     pub fn builder_at(&self, place: usize) -> NodeBuilder {
+        if place == self.places() {
+            self.state().places.push(Spot::default());
+        }
         self.crash(place);
         self.next_incarnation(place)
     }
 
-    /// Starts another process at this place after a crash: the same node in a later incarnation.
+    /// Starts another process at this place, as after a crash. What was there before is killed.
     ///
-    /// What was there before is killed. The new one knows nothing but its key, as after a restart of the machine.
+    /// The node gets the state directory of its predecessor, and no other setting. Without a state directory it has a new id.
     /// It runs when this returns, and the others see it a little later: [`Sim::meet`] waits for that.
     ///
     /// # Panics
     /// If nothing was ever started at this place.
     #[must_use = "a node leaves the mesh when its last handle is dropped"]
     pub async fn restart(&self, place: usize) -> Node {
-        let started = self.builder_at(place).start().await;
+        let directory = lock(&self.state().spot(place).directories).last.clone();
+        let builder = self.builder_at(place);
+        let builder = directory.into_iter().fold(builder, NodeBuilder::state_dir);
+        let started = builder.start().await;
         started.expect("nothing is wrong with how the node was described")
+    }
+
+    /// Lets a host name resolve to this place, whatever port follows the name. The place need not exist yet.
+    ///
+    /// A name may have several places, and a place several names. No other name resolves.
+    pub fn add_host_name(&self, place: usize, name: &str) {
+        let mut hosts = lock(&self.0.hosts);
+        hosts
+            .entry(name.to_ascii_lowercase())
+            .or_default()
+            .push(place);
+    }
+
+    /// Sets the wall clock of the machine at this place, which [`Node::wall_clock`] reads. It runs on from there, also after a restart.
+    ///
+    /// All wall clocks start at the same time, in January 2027. Timers and `tokio::time::Instant` do not follow them.
+    ///
+    /// # Panics
+    /// If nothing was ever started at this place, or if the time is before 1970.
+    #[track_caller]
+    pub fn set_wall_clock(&self, place: usize, time: SystemTime) {
+        let since = time.duration_since(SystemTime::UNIX_EPOCH);
+        let wall_ms = since.expect("a wall clock starts in 1970").as_millis() as u64;
+        self.process(place).set_wall_clock(wall_ms);
+        let now = self.0.network.now();
+        self.state().places[place].place.set_wall_ms(now, wall_ms);
     }
 
     /// Waits until these nodes see each other, each in the incarnation in which it is.
@@ -242,7 +309,7 @@ impl Sim {
         self.until(MEET_WITHIN, async move || see_each_other(&nodes).await)
     }
 
-    /// Kills the process at this place without a word: its node, and what [`Sim::spawn`] started there.
+    /// Kills the process at this place without a word: its node, and [all its tasks](Sim::spawn).
     ///
     /// Other tasks that use the node see it closed.
     ///
@@ -258,10 +325,10 @@ impl Sim {
         if let Some(addr) = addr {
             self.0.network.close(addr);
         }
-        process.kill();
+        process.iter().for_each(Process::kill);
     }
 
-    /// Holds the process at this place up until [`Sim::resume`]: its node, and what [`Sim::spawn`] started there, handle nothing.
+    /// Holds the process at this place up until [`Sim::resume`]: neither its node nor [its tasks](Sim::spawn) run.
     ///
     /// # Panics
     /// If nothing was ever started at this place.
@@ -279,13 +346,35 @@ impl Sim {
         self.process(place).resume();
     }
 
-    /// Runs a task of the process at this place: it dies with a crash and is held up by a pause.
+    /// Runs a task in the process at this place.
+    ///
+    /// The task pauses and crashes with the process, and so does everything that it starts with `tokio::spawn`.
     ///
     /// # Panics
     /// If nothing was ever started at this place.
     #[track_caller]
     pub fn spawn(&self, place: usize, task: impl Future<Output = ()> + Send + 'static) {
-        self.process(place).spawn(task);
+        let process = self.process(place);
+        match &self.0.programs {
+            Some(programs) if !process.is_dead() => {
+                process.spawn_in(&self.program_runtime(programs, &process), Box::pin(task));
+            }
+            _ => process.spawn(task),
+        }
+    }
+
+    /// The runtime of the program in the present process of a place.
+    fn program_runtime(&self, programs: &Programs, process: &Process) -> Handle {
+        let network = &self.0.network;
+        let since_start = self.now();
+        let add = || {
+            let label = (since_start.as_millis() as u64) << 16 | process.place() as u64;
+            let seed = derive(self.0.seed, Purpose::Workload, label);
+            programs.add(process.clone(), seed, network.started() + since_start)
+        };
+        let mut state = self.state();
+        let program = &mut state.places[process.place()].program;
+        program.get_or_insert_with(add).clone()
     }
 
     /// Nothing gets through between the places of one side and those of the other, in either direction, until [`Sim::heal`].
@@ -319,14 +408,14 @@ impl Sim {
     /// If there is no such place yet.
     #[track_caller]
     pub fn isolate(&self, place: usize) -> Outage {
-        let others = (0..self.state().places.len()).filter(|&other| other != place);
+        let others = (0..self.places()).filter(|&other| other != place);
         self.partition([place], others.collect::<Vec<_>>())
     }
 
     /// A place at which something was started.
     #[track_caller]
-    fn slot(&self, place: usize) -> Slot {
-        let places = self.state().places.len();
+    pub(crate) fn slot(&self, place: usize) -> Slot {
+        let places = self.places();
         assert!(
             place < places,
             "there is no place {place}: {places} were started, from 0 on"
@@ -391,31 +480,53 @@ impl Sim {
     /// Describes the process that is next at this place.
     fn next_incarnation(&self, place: usize) -> NodeBuilder {
         let mut state = self.state();
-        let next = state.places[place]
-            .place
-            .next(self.0.seed, slot(place), &self.0.network);
+        let keeps_keys = state.keeps_keys;
+        let machine = &mut state.places[place].place;
+        if !keeps_keys && !machine.is_fresh() {
+            machine.change_key();
+        }
+        let next = machine.next(self.0.seed, slot(place), &self.0.network);
         let known = state.places.iter().take_while(|_| !state.omits_seeds);
         let seeds: Vec<SocketAddr> = known.filter_map(|spot| spot.addr).collect();
         let spot = &mut state.places[place];
         spot.addr = Some(next.addr);
-        spot.process = next.process.clone();
+        spot.process = Some(next.process.clone());
+        spot.program = None;
         spot.runs = Arc::default();
         let witness = Box::new(Running(Arc::clone(&spot.runs), Arc::clone(&spot.entries)));
+        let mut environment = next.environment(&self.0.network, Some(witness));
+        if !keeps_keys {
+            let directories = Arc::clone(&spot.directories);
+            let fresh = next.key.clone();
+            environment.key = Box::new(move |path| lock(&directories).key(path, fresh.clone()));
+        }
+        let hosts = Arc::clone(&self.0.hosts);
         Node::builder()
             .secret(&self.0.secret)
             .listen(next.addr)
             .seeds(seeds.into_iter().filter(|seed| *seed != next.addr))
+            .resolver(move |name| resolve(&lock(&hosts), name))
             .disk(self.0.disk.of_machine(place))
-            .environment(next.environment(&self.0.network, Some(witness)))
+            .environment(environment)
     }
 
     #[track_caller]
     fn process(&self, place: usize) -> Process {
-        self.state().spot(place).process.clone()
+        let process = self.state().spot(place).process.clone();
+        process.unwrap_or_else(|| panic!("nothing was ever started at place {place}"))
+    }
+
+    /// How many places there are.
+    pub(crate) fn places(&self) -> usize {
+        self.state().places.len()
+    }
+
+    pub(crate) fn faults(&self) -> &Faults {
+        &self.0.faults
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.state)
     }
 }
 
@@ -428,7 +539,8 @@ impl State {
 
     /// How many places have a node that was not killed and has not left.
     fn running(&self) -> usize {
-        let runs = |spot: &&Spot| !spot.process.is_dead() && spot.runs.load(Ordering::Relaxed);
+        let is_killed = |spot: &Spot| spot.process.as_ref().is_none_or(Process::is_dead);
+        let runs = |spot: &&Spot| !is_killed(spot) && spot.runs.load(Ordering::Relaxed);
         self.places.iter().filter(runs).count()
     }
 }
@@ -454,6 +566,17 @@ async fn see_each_other(nodes: &[Node]) -> bool {
         }
     }
     true
+}
+
+/// The addresses of a `HOST:PORT`.
+fn resolve(hosts: &BTreeMap<String, Vec<usize>>, name: &str) -> Vec<SocketAddr> {
+    let host = name.rsplit_once(':').map_or(name, |(host, _)| host);
+    let places = hosts.get(&host.to_ascii_lowercase()).into_iter().flatten();
+    places.map(|&place| address(slot(place), 0)).collect()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn slot(place: usize) -> Slot {

@@ -338,15 +338,16 @@ impl NodeBuilder {
         self
     }
 
-    /// Looks up each `HOST:PORT` with this function instead of the system's resolver: for tests.
+    /// Looks up each `HOST:PORT` with this function instead of the system's resolver: for simulators and tests.
     #[cfg(feature = "simulation")]
     pub(crate) fn resolver(
         mut self,
-        look_up: impl Fn(&str) -> Option<std::net::SocketAddr> + Send + Sync + 'static,
+        look_up: impl Fn(&str) -> Vec<std::net::SocketAddr> + Send + Sync + 'static,
     ) -> Self {
         self.surroundings.resolver = super::resolve::Resolver::new(move |name| {
-            let found = look_up(&name).ok_or_else(|| std::io::ErrorKind::NotFound.into());
-            Box::pin(std::future::ready(found.map(|addr| vec![addr])))
+            let found = Some(look_up(&name)).filter(|addrs| !addrs.is_empty());
+            let found = found.ok_or_else(|| std::io::ErrorKind::NotFound.into());
+            Box::pin(std::future::ready(found))
         });
         self
     }

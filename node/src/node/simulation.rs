@@ -9,8 +9,9 @@
 #[cfg(feature = "simulation")]
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 #[cfg(feature = "simulation")]
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -40,8 +41,8 @@ pub use rolecast_transport::{NodeKey, Socket};
 pub struct Environment {
     /// Where packets come in and go out; of a [`Socket::Abstract`] the runtime also runs the tasks of the node.
     pub socket: Socket,
-    /// The node's key, if it trusts a mesh secret.
-    pub key: NodeKey,
+    /// Provides the node's key, if it trusts a mesh secret.
+    pub key: KeySource,
     /// The epoch in which it starts.
     pub epoch: Epoch,
     /// The seed of all its random numbers, except those of TLS, which affect neither the length nor the time of a packet.
@@ -57,6 +58,9 @@ pub struct Environment {
     #[cfg(feature = "canaries")]
     pub canary: Option<rolecast_protocol::Canary>,
 }
+
+/// Returns the key of a node that has this state directory, or none.
+pub type KeySource = Box<dyn Fn(Option<&Path>) -> NodeKey + Send>;
 
 impl fmt::Debug for Environment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

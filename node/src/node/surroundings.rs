@@ -73,11 +73,12 @@ impl Surroundings {
         RevocationFiles::new(directories)
     }
 
-    /// The key of a node without a state directory.
-    pub(crate) fn key(&self) -> NodeKey {
+    /// The key of a node without a real state directory. A simulated one is at `simulated_dir`.
+    #[cfg_attr(not(feature = "simulation"), expect(unused_variables))]
+    pub(crate) fn key(&self, simulated_dir: Option<&Path>) -> NodeKey {
         #[cfg(feature = "simulation")]
         if let Some(environment) = &self.simulated {
-            return environment.key.clone();
+            return (environment.key)(simulated_dir);
         }
         NodeKey::generate()
     }

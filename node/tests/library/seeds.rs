@@ -113,7 +113,7 @@ async fn a_node_joins_when_its_seed_becomes_known_and_again_when_it_moved() {
         let known = Arc::clone(&addr);
         let early = builder(&secret)
             .seeds(["mesh.example:7400"])
-            .resolver(move |_| *known.lock().unwrap());
+            .resolver(move |_| Vec::from_iter(*known.lock().unwrap()));
         let early = early.start().await.expect("an unknown name is no error");
         let first = builder(&secret).start().await.expect("it starts");
         *addr.lock().unwrap() = Some(first.addr());
@@ -137,7 +137,7 @@ async fn nodes_that_still_see_each_other_find_a_seed_that_has_moved() {
         let start = async || {
             let known = Arc::clone(&addr);
             let named = builder(&secret).seeds(["mesh.example:7400"]);
-            let named = named.resolver(move |_| Some(*known.lock().unwrap()));
+            let named = named.resolver(move |_| vec![*known.lock().unwrap()]);
             named.start().await.expect("it starts")
         };
         let one = start().await;

@@ -1,6 +1,7 @@
 //! The methods of [`Sim`] that only Rolecast's own simulator has; see [`crate::internal`].
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -12,8 +13,14 @@ use crate::runtime::runtime;
 /// Unstable methods of the feature `internal`.
 impl Sim {
     /// Runs `measure` once on a mesh without nodes, without the time limit and the watchdog of a check.
+    ///
+    /// Tasks and keys are as in [`run_seed`](crate::internal::run_seed).
     pub fn run_unchecked<T>(seed: u64, measure: impl AsyncFnOnce(Sim) -> T) -> T {
-        runtime().block_on(async { measure(Sim::new(seed)).await })
+        runtime().block_on(async {
+            let sim = Sim::new(seed, None, Arc::default());
+            sim.keep_keys();
+            measure(sim).await
+        })
     }
 
     /// The hash over the times, addresses and lengths of all datagrams so far.
@@ -60,7 +67,12 @@ impl Sim {
         self.state().omits_seeds = true;
     }
 
-    /// The next process at this place has another key, as a node without a state directory has.
+    /// From here on, a place keeps its key through restarts, as if all nodes had a state directory.
+    pub fn keep_keys(&self) {
+        self.state().keeps_keys = true;
+    }
+
+    /// The next process at this place has another key, in spite of [`Sim::keep_keys`].
     pub fn change_key(&self, place: usize) {
         self.state().places[place].place.change_key();
     }
@@ -72,8 +84,10 @@ impl Sim {
         let mut state = self.state();
         for Spot { place, process, .. } in &mut state.places {
             place.jump(network.now(), by_us);
-            process.set_clock(place.clock(), network.started().into_std());
-            process.set_wall_clock(place.wall_ms(network.now()));
+            if let Some(process) = process {
+                process.set_clock(place.clock(), network.started().into_std());
+                process.set_wall_clock(place.wall_ms(network.now()));
+            }
         }
     }
 
@@ -83,7 +97,9 @@ impl Sim {
         let Spot { place, process, .. } = &mut state.places[place];
         place.set_date_error(error_ms);
         let wall_ms = place.wall_ms(self.0.network.now());
-        process.set_wall_clock(wall_ms);
+        if let Some(process) = process {
+            process.set_wall_clock(wall_ms);
+        }
         wall_ms
     }
 

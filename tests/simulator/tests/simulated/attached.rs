@@ -186,6 +186,7 @@ fn a_process_without_direct_links_sends_much_over_the_daemons() {
 #[test]
 fn processes_outlive_a_daemon_that_falls_silent_and_come_back_to_it() {
     check(|sim| async move {
+        sim.keep_keys();
         let mut nodes = hosts(&sim, |builder| builder).await;
         let daemon = sim.below(2);
         let processes = &nodes[2..].to_vec();

@@ -25,6 +25,7 @@ async fn hold(sim: &Sim, place: usize, node: &Node) -> Arc<AtomicU32> {
 fn a_new_holder_does_not_wait_for_what_a_departed_sender_sent_before_it() {
     for keeps_key in [false, true] {
         Check::new().seeds(0..2).run(|sim| async move {
+            sim.keep_keys();
             let mut nodes = sim.start(3).await;
             let mut counts = Vec::new();
             for (place, node) in nodes.iter().enumerate() {

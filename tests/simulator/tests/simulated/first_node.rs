@@ -23,6 +23,7 @@ fn the_first_node_is_back_within_two_seconds() {
         Check::new()
             .seeds(0..effort(1, 16))
             .run(move |sim| async move {
+                sim.keep_keys();
                 let mut nodes = start_mesh(&sim, 3).await;
                 let mut orders = nodes[2].subscribe("orders").await.unwrap();
                 sim.spawn(2, async move { while orders.next().await.is_some() {} });

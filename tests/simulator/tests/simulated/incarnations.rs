@@ -27,6 +27,7 @@ async fn message(inbox: &mut Inbox) -> Message {
 #[test]
 fn a_holder_that_is_back_at_once_went_and_came() {
     check(|sim| async move {
+        sim.keep_keys();
         let (nodes, _inbox) = with_worker(&sim).await;
         let worker = nodes[1].id();
         let changes = nodes[0].channel("worker").holder_changes();
@@ -53,6 +54,7 @@ fn a_holder_that_is_back_at_once_went_and_came() {
 #[test]
 fn the_end_of_an_incarnation_is_known_however_soon_the_node_is_back() {
     check(|sim| async move {
+        sim.keep_keys();
         let (nodes, _inbox) = with_worker(&sim).await;
         let watcher = &nodes[0];
         let worker = &nodes[1];
@@ -129,6 +131,7 @@ fn an_idempotent_request_goes_to_the_next_holder_under_the_same_name() {
 #[test]
 fn a_request_goes_to_the_next_incarnation_of_the_only_holder() {
     check(|sim| async move {
+        sim.keep_keys();
         let (nodes, mut inbox) = with_worker(&sim).await;
         let workers = nodes[0].channel("worker");
         let worker = nodes[1].id();
@@ -197,6 +200,7 @@ fn a_node_with_another_secret_waits_in_vain_and_is_told_why() {
 #[test]
 fn names_of_messages_are_never_given_twice() {
     check(|sim| async move {
+        sim.keep_keys();
         let (nodes, mut inbox) = with_worker(&sim).await;
         let mut names: Vec<MessageId> = Vec::new();
         for incarnation in 0..3 {

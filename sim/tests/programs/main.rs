@@ -1,0 +1,4 @@
+//! Whole programs in the simulator.
+
+mod faults;
+mod processes;
