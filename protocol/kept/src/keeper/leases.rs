@@ -230,7 +230,11 @@ impl Leader<'_> {
                 Some(margin_ms.min(LEASES.end().as_millis() as u64)),
                 is_recorded,
             ),
-            News::Renew { outlives_node, .. } => (outlives_node.then_some(0), true),
+            // An ordered attempt was claimed, perhaps from an earlier leader that has not logged the claim.
+            News::Renew { outlives_node, .. } => {
+                let is_ordered = open.group.is_some() || consumer.settings.is_in_order == Some(true);
+                ((outlives_node || is_ordered).then_some(0), true)
+            }
             News::End(_) => (None, false),
         };
         let deadline_ms = match report.news {
