@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use rolecast::internal::NodeBuilderExt as _;
 use rolecast::simulation::{NodeKey, Sight, Witness};
-use rolecast::{MeshSecret, Node, NodeBuilder};
+use rolecast::{MemberInfo, MeshSecret, Node, NodeBuilder};
 use rolecast_protocol::Engine;
 use tokio::runtime::Handle;
 
@@ -287,7 +287,7 @@ impl Sim {
         self.state().places[place].place.set_wall_ms(now, wall_ms);
     }
 
-    /// Waits until these nodes see each other, each in the incarnation in which it is.
+    /// Waits until these nodes see each other, each in the incarnation in which it is, and none of the earlier processes at their places.
     ///
     /// [`Sim::start`] does so for those that it starts; after a restart or a partition it is for the test to say.
     ///
@@ -561,7 +561,11 @@ async fn see_each_other(nodes: &[Node]) -> bool {
             let mut incarnations = members.iter().map(|member| (member.id, member.epoch));
             incarnations.any(|incarnation| incarnation == (other.id(), other.epoch()))
         };
-        if !nodes.iter().all(sees) {
+        let is_replaced = |member: &MemberInfo| {
+            let mut successors = nodes.iter().filter(|other| other.addr() == member.addr);
+            successors.any(|successor| successor.id() != member.id)
+        };
+        if !nodes.iter().all(sees) || members.iter().any(is_replaced) {
             return false;
         }
     }

@@ -232,7 +232,8 @@ impl Leader<'_> {
             ),
             // An ordered attempt was claimed, perhaps from an earlier leader that has not logged the claim.
             News::Renew { outlives_node, .. } => {
-                let is_ordered = open.group.is_some() || consumer.settings.is_in_order == Some(true);
+                let is_ordered =
+                    open.group.is_some() || consumer.settings.is_in_order == Some(true);
                 ((outlives_node || is_ordered).then_some(0), true)
             }
             News::End(_) => (None, false),
