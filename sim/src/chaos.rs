@@ -98,7 +98,7 @@ impl Sim {
                     outages.insert(fault.number, self.cut(from, to));
                 }
                 (Kind::Partition(..) | Kind::Cut { .. }, false) => {
-                    self.mend(outages[&fault.number])
+                    self.mend(outages[&fault.number]);
                 }
                 (&Kind::Crash(place), true) => self.crash(place),
                 (&Kind::Crash(place), false) => restart(place),

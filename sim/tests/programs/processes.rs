@@ -157,7 +157,7 @@ async fn chatter(builder: NodeBuilder, pause: Duration) {
     tokio::spawn(async move {
         while let Some(item) = inbox.next().await {
             if let rolecast::InboxItem::Message(request) = item {
-                let _ = request.reply("pong");
+                let _ = request.reply("pong").await;
             }
         }
     });

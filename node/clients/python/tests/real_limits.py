@@ -3,7 +3,7 @@
 from rolecast import Mesh
 
 from .clients import RealCase, in_thread
-from .harness import PATIENCE_S, eventually
+from .harness import eventually
 
 HEAD = """
 import resource, sys
