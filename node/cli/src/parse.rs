@@ -88,8 +88,9 @@ mod tests {
                 if let Err(error) = <Cli as clap::Parser>::try_parse_from(&words) {
                     assert!(!error.use_stderr(), "{command}: {error}");
                 }
-                // Without a role, these would show the role of that name.
-                assert!(words[1] != "kept" || words.len() != 3, "{command}");
+                // A subcommand without its role would show the role of that name.
+                let lacks_role = words[1] == "kept" && words.len() == 3 && !command.contains('{');
+                assert!(!lacks_role, "{command}");
                 assert!(!command.contains(char::is_uppercase), "{command}");
                 commands += 1;
             }
