@@ -522,8 +522,9 @@ fn looking_at_a_queue_completes_no_job() {
 #[test]
 fn a_new_consumer_is_told_of_the_messages_that_are_gone_from_its_start() {
     let store = Store::new();
+    store.ok("kept consumer a billing", "");
     store.ok("send a --keep 1h", "1\n2\n3\n");
-    store.ok("kept purge a --yes", "");
+    store.ok("kept purge a", "");
     let line = format!(
         "listen a --kept --as shipping --from 2 --listen 127.0.0.1:0 --secret-file mesh.secret --seed {}",
         store.seed

@@ -348,11 +348,11 @@ fn queues_and_kept_messages() {
         ],
     );
     check(
-        |mesh| mesh.kept[0].bytes = 81,
+        |mesh| mesh.kept[0].bytes = 101,
         &["Warning: The role orders has used more than 80 % of its limit."],
     );
     check(
-        |mesh| mesh.kept[0].bytes = 100,
+        |mesh| mesh.kept[0].bytes = 120,
         &["Critical: The role orders is at its limit, and refuses new kept messages."],
     );
     check(
