@@ -35,7 +35,7 @@ can() {
 # Prints what these logs say was skipped. A client is not tested for a feature that it lacks.
 skips() { grep -sh SKIPPED "$@" | grep -v 'the driver lacks' || true; }
 has() { hash "$@"; }
-has_nodejs() { has npm && printf 'v20.4\n%s\n' "$(node --version)" | sort --check --version-sort; }
+has_nodejs() { has npm && printf 'v26\n%s\n' "$(node --version)" | sort --check --version-sort; }
 has_namespaces() { has ip nft && ((EUID == 0)) && unshare --net --mount nft list ruleset; }
 
 # Waits until a command succeeds.

@@ -22,13 +22,13 @@ jobs:
           # The checks of released programs read the released commit.
           fetch-depth: 0
       # The lints belong to this compiler.
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
         with:
           components: clippy, rustfmt
       # The night also tests the oldest and the newest versions that the clients support.
       - uses: actions/setup-node@v7
         with:
-          node-version: 20
+          node-version: 26
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@v2
         with:
@@ -44,7 +44,7 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v7
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
       - uses: Swatinem/rust-cache@v2
       - run: cargo run --locked -- demo
       # The other tests use tools and files that only Linux has.

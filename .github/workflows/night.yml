@@ -34,12 +34,12 @@ jobs:
           # Some jobs build the released commit, and cargo cannot install from a shallow clone.
           fetch-depth: 0
       # The counts in tests/instructions.txt belong to this compiler.
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
         with:
           components: clippy
       - uses: actions/setup-node@v7
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v3
       # Only root may make the network namespaces that some jobs need.
       - run: sudo env "PATH=$PATH" "HOME=$HOME" NO_SKIPS=1 NIGHT_BUDGET=35m .ci/night ${{ matrix.job }}

@@ -21,7 +21,7 @@ jobs:
         env:
           DEBIAN_FRONTEND: noninteractive
       - uses: actions/checkout@v7
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
       - run: .ci/release command "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v7
         with:
@@ -33,7 +33,7 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v7
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
       - name: install the GNU tools that the script uses
         run: |
           brew install bash coreutils findutils gnu-tar
@@ -57,11 +57,11 @@ jobs:
         with:
           # cargo cannot install from a shallow clone.
           fetch-depth: 0
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
       - uses: actions/setup-node@v7
         if: matrix.what == 'npm'
         with:
-          node-version: 20
+          node-version: 26
       - run: .ci/release ${{ matrix.what }} "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v7
         with:

@@ -401,7 +401,7 @@ impl Record {
     /// The record in its wire format.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let encoded = postcard::to_stdvec(self).expect("a record can be encoded");
+        let encoded = postcard::to_vec(self).expect("a record can be encoded");
         encoded.into()
     }
 

@@ -122,7 +122,7 @@ async fn forum() -> Result<Vec<Member>, Box<dyn Error>> {
     let mut seeds = Vec::new();
     for number in 0..MEMBERS {
         let member = Member::start(number, &secret, &seeds).await?;
-        seeds.truncate(0);
+        seeds.clear();
         seeds.push(member.node.addr());
         members.push(member);
     }

@@ -29,7 +29,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
-    let bytes = postcard::to_stdvec(value);
+    let bytes = postcard::to_vec(value);
     bytes.expect("encoding into memory cannot fail").into()
 }
 

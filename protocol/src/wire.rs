@@ -498,9 +498,9 @@ fn encode<T: Serialize>(value: &T) -> Bytes {
 }
 
 fn encode_long<T: Serialize>(value: &T) -> Bytes {
-    postcard::to_extend(value, Vec::with_capacity(2 * STACK_BUFFER_BYTES))
-        .expect("postcard can encode every wire type")
-        .into()
+    let mut bytes = Vec::with_capacity(2 * STACK_BUFFER_BYTES);
+    postcard::to_extend(value, &mut bytes).expect("postcard can encode every wire type");
+    bytes.into()
 }
 
 /// The highest valid sequence number.

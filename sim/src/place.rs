@@ -166,7 +166,7 @@ impl Start {
 pub fn seeded_bytes(seed: u64, purpose: Purpose, place: u64) -> [u8; 32] {
     let mut stream = Stream::new(seed, purpose, place);
     let mut bytes = [0u8; 32];
-    for chunk in bytes.chunks_exact_mut(8) {
+    for chunk in bytes.as_chunks_mut::<8>().0 {
         chunk.copy_from_slice(&stream.between(0, u64::MAX).to_be_bytes());
     }
     bytes

@@ -127,7 +127,7 @@ impl SystemSocket {
             let fewer = |left: u32| left.checked_sub(1);
             let _ = self
                 .alone
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, fewer);
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, fewer);
             return self.send_one(transmit);
         };
         match self.state.try_send(self.socket().into(), transmit) {

@@ -199,7 +199,7 @@ impl Registry {
         let (before, after) = if is_own_in {
             (Some((first, own)), Some((own, last)))
         } else {
-            (Some((first, last)).filter(|_| first <= last), None)
+            ((first <= last).then_some((first, last)), None)
         };
         let members = |ids: Option<(NodeId, NodeId)>| {
             let stored = ids.map(|(first, last)| self.members.range(first..=last));

@@ -118,9 +118,9 @@ impl<'a> Frame<'a> {
             }
             _ => 64,
         };
-        postcard::to_extend(self, Vec::with_capacity(room))
-            .expect("a frame can be encoded")
-            .into()
+        let mut bytes = Vec::with_capacity(room);
+        postcard::to_extend(self, &mut bytes).expect("a frame can be encoded");
+        bytes.into()
     }
 
     /// Reads a frame; `None` if it is too large or malformed.
@@ -323,7 +323,7 @@ mod tests {
         );
         let long = [7; 300];
         let blobs: Vec<&[u8]> = vec![b"", b"one", &long];
-        let plain = postcard::to_stdvec(&Plain(b"alone", blobs.clone()));
-        assert_eq!(plain, postcard::to_stdvec(&AtOnce(b"alone", blobs)));
+        let plain = postcard::to_vec(&Plain(b"alone", blobs.clone()));
+        assert_eq!(plain, postcard::to_vec(&AtOnce(b"alone", blobs)));
     }
 }

@@ -86,7 +86,7 @@ pub(crate) enum News<'a> {
 
 impl News<'_> {
     pub(crate) fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self)
+        postcard::to_vec(self)
             .expect("records and hints can be encoded")
             .into()
     }

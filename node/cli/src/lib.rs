@@ -36,7 +36,6 @@ use crate::terminal::output::{self, Output};
 use crate::terminal::{log, spool};
 
 /// Runs the command with the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     if let Some(code) = rolecast_host::guardian::run_if_asked() {
         return code;

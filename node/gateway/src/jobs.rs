@@ -335,7 +335,7 @@ impl Jobs {
     ) -> Result<(Handoff, T), Problem> {
         // Counted before the check, so that a drain that begins meanwhile waits for it.
         let unfinished = self.unfinished.subscribe();
-        let earlier = Some(self.earlier.subscribe()).filter(|_| !self.is_draining());
+        let earlier = (!self.is_draining()).then(|| self.earlier.subscribe());
         if is_closed(&self.draining.borrow(), &worker.name) {
             return Err(Problem::draining());
         }

@@ -362,7 +362,7 @@ impl Supervised {
                 let since = instance.idle_announced_at.unwrap_or(cx.now);
                 instance.is_scaling_down &= is_surplus;
                 instance.idle_announced_at =
-                    Some(since).filter(|_| instance.is_scaling_down && count == 0);
+                    (instance.is_scaling_down && count == 0).then_some(since);
             }
             let is_announced = instance
                 .idle_announced_at

@@ -206,9 +206,9 @@ pub enum NotSent {
         /// The bound.
         max: usize,
     },
-    /// The value cannot be encoded with postcard.
+    /// The value cannot be encoded with postcard, for this reason.
     #[error("the value cannot be encoded: {0}")]
-    Encode(postcard::Error),
+    Encode(&'static str),
     /// The value cannot be written as JSON, for this reason.
     #[error("the value cannot be written as JSON: {0}")]
     EncodeJson(String),

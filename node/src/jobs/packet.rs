@@ -176,7 +176,7 @@ pub(super) fn pack(header: &impl Serialize, payload: &[u8]) -> Bytes {
         packet.extend_from_slice(payload);
         return packet.into();
     }
-    let mut packet = postcard::to_stdvec(header).expect("writing to a Vec cannot fail");
+    let mut packet = postcard::to_vec(header).expect("writing to a Vec cannot fail");
     packet.extend_from_slice(payload);
     packet.into()
 }

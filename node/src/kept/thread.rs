@@ -578,7 +578,7 @@ impl KeeperThread {
                 Output::Send(node, envelope) => {
                     let mut packet = packets.remove(&node).unwrap_or_default();
                     packet.has_append |= envelope.is_append();
-                    packet.bytes = postcard::to_extend(&envelope, packet.bytes)
+                    postcard::to_extend(&envelope, &mut packet.bytes)
                         .expect("writing to a Vec cannot fail");
                     if packet.bytes.len() < 1 << 20 {
                         packets.insert(node, packet);

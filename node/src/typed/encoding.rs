@@ -35,7 +35,7 @@ enum Why {
     #[error(
         "as postcard: {0}; JSON needs the header `content-type: application/json`, or `.json()` at the receiver"
     )]
-    Malformed(postcard::Error),
+    Malformed(&'static str),
     #[error("{0}")]
     MalformedJson(String),
     #[error("it nests deeper than {DEPTH_MAX} levels")]
@@ -48,7 +48,7 @@ enum Why {
 
 /// A value that cannot be encoded.
 pub(super) enum EncodeError {
-    Postcard(postcard::Error),
+    Postcard(&'static str),
     SkippedField(&'static str),
     TooDeep,
     Json(String),

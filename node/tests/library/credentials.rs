@@ -421,7 +421,7 @@ impl Liar {
 
     /// Sends a frame of the membership over every link.
     fn tell(&self, frame: &[u8]) {
-        let control = postcard::to_stdvec(&(2_u8, frame)).unwrap();
+        let control = postcard::to_vec(&(2_u8, frame)).unwrap();
         for link in self.links.values() {
             link.send_frame(
                 transport::StreamKind::Control,
@@ -510,11 +510,11 @@ async fn a_liar_gets_no_member_declared_failed_and_revokes_nothing() {
             addr: node.addr(),
         };
         let has_left =
-            postcard::to_stdvec(&(6_u8, vec![(mesh[1].id(), mesh[1].epoch(), true)])).unwrap();
-        let successor = postcard::to_stdvec(&Record::new(identity(&mesh[0], 1))).unwrap();
-        let supersedes = postcard::to_stdvec(&(4_u8, vec![successor])).unwrap();
+            postcard::to_vec(&(6_u8, vec![(mesh[1].id(), mesh[1].epoch(), true)])).unwrap();
+        let successor = postcard::to_vec(&Record::new(identity(&mesh[0], 1))).unwrap();
+        let supersedes = postcard::to_vec(&(4_u8, vec![successor])).unwrap();
         let entries = vec![Revocation::new(shop(&secret, DAY).info().id, "")];
-        let revokes = postcard::to_stdvec(&(10_u8, entries, false)).unwrap();
+        let revokes = postcard::to_vec(&(10_u8, entries, false)).unwrap();
 
         let mut events = mesh[0].watch();
         let mut liar = Liar::join(trust_of(&shop(&secret, DAY)), &mesh[0]).await;
@@ -592,13 +592,13 @@ async fn the_electors_and_the_keepers_hold_a_guest_to_its_rights_and_its_own_nam
             (claim(&guest, "orders:leader"), false),
             (claim(&keeper, "shop:leader"), false),
         ] {
-            let request = postcard::to_stdvec(&Request::from(query.clone())).unwrap();
+            let request = postcard::to_vec(&Request::from(query.clone())).unwrap();
             let reply = ask("rolecast:elector:1", request).await.ok();
             let reply = reply.map(|bytes| postcard::from_bytes::<QueryReply>(&bytes).unwrap());
             assert_eq!(reply.is_some(), is_answered, "{query:?}");
         }
         for (name, is_refused) in [("shop:a", false), ("orders:new", true)] {
-            let query = postcard::to_stdvec(&rolecast_kept::Query::Read(role(name), 0)).unwrap();
+            let query = postcard::to_vec(&rolecast_kept::Query::Read(role(name), 0)).unwrap();
             let reply = postcard::from_bytes(&ask("rolecast:keeper:any", query).await.unwrap());
             assert_eq!(
                 reply == Ok(rolecast_kept::Reply::Refused),

@@ -177,7 +177,7 @@ async fn the_keepers_hold_a_process_to_its_roles() {
         ] {
             let keeper = honest.channel("rolecast:keeper:any");
             let reply = keeper
-                .request(postcard::to_stdvec(&query).unwrap())
+                .request(postcard::to_vec(&query).unwrap())
                 .timeout(day);
             let reply = postcard::from_bytes(&reply.await.unwrap().payload);
             assert_eq!(reply, Ok(Reply::Refused), "{query:?}");

@@ -163,7 +163,7 @@ async fn inboxes_that_hand_a_role_on_lose_nothing_in_flight() {
             let mut older = subscribe(&nodes[1], role, sender).await;
             let channel = sender.channel(role);
             let sending = tokio::spawn(async move {
-                for number in 1_u64.. {
+                for number in 1..=u64::MAX {
                     let payload = [&number.to_le_bytes()[..], &[0; 500]].concat();
                     channel.multicast(payload).await.unwrap();
                 }

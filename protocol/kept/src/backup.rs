@@ -106,7 +106,7 @@ impl Backup {
     /// What to ask the leader next. It may be repeated.
     #[must_use]
     pub fn query(&self) -> Query {
-        let want = postcard::to_stdvec(&self.want).expect("writing to a Vec cannot fail");
+        let want = postcard::to_vec(&self.want).expect("writing to a Vec cannot fail");
         Query::Backup(want.into())
     }
 

@@ -287,9 +287,8 @@ impl Next {
 }
 
 pub(crate) fn encode(stamp: Stamp, command: &Command, body: &[u8]) -> Bytes {
-    let buffer = Vec::with_capacity(64 + body.len());
-    let mut bytes =
-        postcard::to_extend(&(stamp, command), buffer).expect("writing to a Vec cannot fail");
+    let mut bytes = Vec::with_capacity(64 + body.len());
+    postcard::to_extend(&(stamp, command), &mut bytes).expect("writing to a Vec cannot fail");
     bytes.extend_from_slice(body);
     bytes.into()
 }

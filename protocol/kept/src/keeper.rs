@@ -298,7 +298,7 @@ impl Keeper {
     pub fn fingerprint(&self) -> (LogIndex, u64) {
         let mut hasher = SipHasher13::new();
         for piece in self.store.state.clone().into_pieces(false) {
-            hasher.write(&postcard::to_stdvec(&piece).expect("writing to a Vec cannot fail"));
+            hasher.write(&postcard::to_vec(&piece).expect("writing to a Vec cannot fail"));
         }
         (self.store.marks().commit_index, hasher.finish())
     }

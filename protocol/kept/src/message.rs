@@ -79,8 +79,7 @@ impl Message {
     pub fn new(properties: &Properties<'_>, payload: &[u8]) -> Self {
         let mut bytes = Vec::with_capacity(96 + properties.headers.len() + payload.len());
         bytes.extend([0; CHECKSUM_BYTES]);
-        let mut bytes =
-            postcard::to_extend(properties, bytes).expect("writing to a Vec cannot fail");
+        postcard::to_extend(properties, &mut bytes).expect("writing to a Vec cannot fail");
         bytes.extend_from_slice(payload);
         let checksum = crc32fast::hash(&bytes[CHECKSUM_BYTES..]);
         bytes[..CHECKSUM_BYTES].copy_from_slice(&checksum.to_le_bytes());
@@ -210,8 +209,7 @@ impl BatchBuilder {
             self.role.insert(role.clone()).as_str()
         };
         let head = (name, message.0.len());
-        let bytes = postcard::to_extend(&head, std::mem::take(&mut self.bytes));
-        self.bytes = bytes.expect("writing to a Vec cannot fail");
+        postcard::to_extend(&head, &mut self.bytes).expect("writing to a Vec cannot fail");
         self.bytes.extend_from_slice(&message.0);
     }
 

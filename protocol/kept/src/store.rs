@@ -418,5 +418,5 @@ impl Store {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("writing to a Vec cannot fail")
+    postcard::to_vec(value).expect("writing to a Vec cannot fail")
 }

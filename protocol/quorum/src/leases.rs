@@ -193,7 +193,7 @@ mod tests {
                 granted.map(Duration::from_millis)
             );
             if let Some(lease) = lease {
-                let sent = postcard::to_stdvec(&lease).expect("it is a number");
+                let sent = postcard::to_vec(&lease).expect("it is a number");
                 assert_eq!(postcard::from_bytes(&sent), Ok(lease));
                 assert!(lease.expiry() >= (lease.length() + STOPS_WITHIN) * 6 / 5);
             }

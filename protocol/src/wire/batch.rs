@@ -293,7 +293,7 @@ impl Batch {
     /// The key of the message at this index or, in a batch from a peer, its hash. It is empty if the message has none.
     pub(crate) fn key_of(&self, index: usize) -> Bytes {
         let hashes = self.extras.as_ref().map(|extras| &extras.key_hashes);
-        let hash = hashes.and_then(|all| all.chunks_exact(KEY_HASH_BYTES).nth(index));
+        let hash = hashes.and_then(|all| all.as_chunks::<KEY_HASH_BYTES>().0.get(index));
         match hash.filter(|hash| **hash != key_hash(&[])) {
             Some(hash) => Bytes::copy_from_slice(hash),
             None => self.keys().get(index).cloned().unwrap_or_default(),
@@ -323,7 +323,7 @@ impl Batch {
 
     /// A batch of one note.
     pub(crate) fn note(note: Note) -> Self {
-        let encoded = postcard::to_extend(&note, Vec::new()).expect("a note always encodes");
+        let encoded = postcard::to_vec(&note).expect("a note always encodes");
         Batch {
             count: 1,
             has_requests: false,

@@ -70,7 +70,7 @@ mod tests {
         ) {
             let ranges = ranges.iter().map(|&(first, len)| first..first + len);
             let sent = ClosedFlows::all_but(ranges.clone());
-            let closed: ClosedFlows = postcard::from_bytes(&postcard::to_stdvec(&sent).unwrap()).unwrap();
+            let closed: ClosedFlows = postcard::from_bytes(&postcard::to_vec(&sent).unwrap()).unwrap();
             for id in 0..50 {
                 let is_open = ranges.clone().any(|range| range.contains(&id));
                 prop_assert_eq!(closed.contains(FlowId(id)), !is_open);
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn bounds_that_overflow_or_are_too_many_are_refused() {
         for distances in [vec![u32::MAX, 1], vec![1; BOUNDS_MAX + 1]] {
-            let bytes = postcard::to_stdvec(&distances).unwrap();
+            let bytes = postcard::to_vec(&distances).unwrap();
             assert!(postcard::from_bytes::<ClosedFlows>(&bytes).is_err());
         }
     }

@@ -110,7 +110,7 @@ mod tests {
         fn a_long_number_is_written_like_any_other(number: u64, shift in 0..12) {
             let mut appended = Vec::new();
             append_long(number >> shift, &mut appended);
-            prop_assert_eq!(appended, postcard::to_stdvec(&(number >> shift))?);
+            prop_assert_eq!(appended, postcard::to_vec(&(number >> shift))?);
         }
 
         #[test]
@@ -122,7 +122,7 @@ mod tests {
             let followed = [&written[..], &bytes].concat();
             let mut rest = &followed[..];
             prop_assert_eq!((take(&mut rest), rest), (Some(number), &bytes[..]));
-            prop_assert_eq!(written, postcard::to_stdvec(&number)?);
+            prop_assert_eq!(written, postcard::to_vec(&number)?);
             let mut rest = &bytes[..];
             let taken = take(&mut rest).map(|number| (number, rest));
             prop_assert_eq!(taken, postcard::take_from_bytes(&bytes).ok());

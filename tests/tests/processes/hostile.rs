@@ -190,8 +190,8 @@ async fn one_member_too_many_is_told_so() {
         record.encode().to_vec()
     };
     for records in Vec::from_iter((0..MEMBERS_MAX).map(record)).chunks(1_024) {
-        let frame = postcard::to_stdvec(&(RECORDS, records)).expect("it can be encoded");
-        let frame = postcard::to_stdvec(&(MEMBERSHIP, frame)).expect("it can be encoded");
+        let frame = postcard::to_vec(&(RECORDS, records)).expect("it can be encoded");
+        let frame = postcard::to_vec(&(MEMBERSHIP, frame)).expect("it can be encoded");
         link.send_frame(StreamKind::Control, frame.into(), Bytes::new());
     }
     // The node closes the link for this, once it has read all before.

@@ -217,7 +217,7 @@ export class EventReader implements Source {
 
   /** Reads a stream, and those that continue it at other nodes. It returns why the last has ended. */
   async #read(call: Call, first: OpenStream, onBatch: (batch: Batch) => void): Promise<unknown> {
-    for (let stream = first; ; ) {
+    for (let stream = first; ;) {
       stream.receiveWith(onBatch);
       const next = call.path.endsWith("/messages")
         ? await moveWhenLeft(this.#caller, call, WINDOW, stream, this.#hooks)

@@ -78,7 +78,7 @@ export function isFetchMocked(): boolean {
   return Boolean(mock || isSinonProxy);
 }
 
-/** Is an {@link Http} with sockets of its own, from Node.js 20.16 on. */
+/** Is an {@link Http} with sockets of its own, in Node.js. */
 export function withOwnSockets(url: string, request: HttpRequest): Promise<HttpResponse> {
   const scheme = url.startsWith("https") ? "https" : "http";
   const http = builtin<NodeHttp>(scheme);

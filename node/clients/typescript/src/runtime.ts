@@ -31,7 +31,7 @@ export const env = globals.process?.env ?? {};
 /** Whether this is a web page, or a test's imitation of one. */
 export const isPage = "document" in globalThis;
 
-/** Returns a module of Node.js 20.16 or later, in a way that bundlers do not try to follow. */
+/** Returns a module of Node.js, in a way that bundlers do not try to follow. */
 export function builtin<T = Globals>(name: string): T | undefined {
   return nodeProcess?.getBuiltinModule?.(name) as T | undefined;
 }

@@ -111,7 +111,7 @@ function hasPlatformWebSocket(): boolean {
 function whyNoWebSocket(proxy: boolean | undefined): string | undefined {
   if (hasPlatformWebSocket()) return undefined;
   if (!nodeProcess) return "this runtime has none";
-  if (proxy) return "only that of Node.js 22 or later obeys a proxy dispatcher";
+  if (proxy) return "only the runtime's own obeys a proxy dispatcher";
   if (libraryProblem === undefined) return undefined;
   const remedy = "install it, and keep it out of a bundle, as with esbuild's --external:ws";
   return `the package ws has not loaded (${libraryProblem}): ${remedy}`;
@@ -120,8 +120,7 @@ function whyNoWebSocket(proxy: boolean | undefined): string | undefined {
 /**
  * Gives up a last resort after the time for two handshakes, so that the next attempt is not late.
  *
- * The first `fetch` of Node.js 20 never settles if its connection is closed at once, as a TCP
- * balancer does while it has no node.
+ * Otherwise a dispatcher that never answers would hold it up.
  */
 function openBriefly(
   open: (endpoint: Endpoint) => Promise<Transport>,

@@ -17,7 +17,7 @@ const CASES = {
       /the package ws has not loaded \(Error: Dynamic require is not supported\).*--external:ws/,
   },
   "a stub in place of ws": { ws: "", expected: /the package ws has not loaded/ },
-  "the option proxy": { ws: "", options: { proxy: true }, expected: /Node.js 22/ },
+  "the option proxy": { ws: "", options: { proxy: true }, expected: /runtime's own/ },
 };
 
 for (const [name, { ws, options = {}, expected }] of Object.entries(CASES)) {

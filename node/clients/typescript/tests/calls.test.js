@@ -141,7 +141,7 @@ test("a call bypasses the cache that a framework adds to fetch", async (t) => {
     },
     { lacksUpgrade: true },
   );
-  if (process.getBuiltinModule) t.mock.method(process, "getBuiltinModule", () => undefined);
+  t.mock.method(process, "getBuiltinModule", () => undefined);
   const modes = new Set();
   wrapFetch(t, (_, { cache }) => modes.add(cache));
   assert.deepEqual(await new Mesh(url).findings(), [{ kind: "no-worker" }]);

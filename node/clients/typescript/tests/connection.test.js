@@ -53,7 +53,6 @@ for (const [name, node] of Object.entries(TRANSPORTS)) {
 
   test(`over ${name}, a long stream arrives even if it cannot be iterated`, async (t) => {
     const url = await mockNode(t, ({ body }, response) => sendJson(response, body.length), node);
-    // In Node.js 20.5, a blob's stream hangs unless it is read at once.
     const stream = new Response(new Uint8Array(2_000_000)).body;
     stream[Symbol.asyncIterator] = undefined;
     assert.equal((await new Mesh(url).submit("size", stream)).json(), 2_000_000);
@@ -335,7 +334,6 @@ test("a reader resumes while its program is busy with a message", async (t) => {
 
 for (const name of ["WebSocket", "plain HTTP"]) {
   test(`over ${name}, a renewal waits neither for an upload nor for fetch`, async (t) => {
-    if (!process.getBuiltinModule) return t.skip("plain HTTP uses fetch before Node.js 20.16");
     wrapFetch(t, assert.fail);
     const calls = [];
     const node = { ...TRANSPORTS[name], ignoresPings: true };

@@ -49,14 +49,12 @@ test("by default, the dispatcher is not used while the node can be reached", asy
 });
 
 test("with proxy set to false, the dispatcher is never used", async (t) => {
-  if (!process.getBuiltinModule) return t.skip("plain HTTP uses fetch before Node.js 20.16");
   await redirectFetch(t, await mockNode(t, simpleNode()));
   const mesh = new Mesh({ url: await mockNode(t, assert.fail, REFUSAL), proxy: false });
   await assert.rejects(mesh.publish("chat"), /this way is closed/);
 });
 
 test("a fetch that hangs does not hide why the node cannot be reached", async (t) => {
-  if (!process.getBuiltinModule) return t.skip("plain HTTP uses fetch before Node.js 20.16");
   const { fetch } = globalThis;
   globalThis.fetch = (_, { signal }) =>
     new Promise((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));

@@ -96,7 +96,7 @@ function session(socket, write, respond, node) {
     [PONG]() {},
   };
   return (message) => {
-    for (let at = 0; at < message.length; ) {
+    for (let at = 0; at < message.length;) {
       const end = at + 9 + message.readUInt32BE(at + 5);
       const handle = handlers[message[at] % MORE];
       handle(message.readUInt32BE(at + 1), message.subarray(at + 9, end), message[at] >= MORE);

@@ -76,7 +76,6 @@ test("a job that ends a silence is not begun, because it may be as old", async (
 });
 
 test("a name with two addresses leads past a node that hangs", async (t) => {
-  if (!process.getBuiltinModule) return t.skip("it needs Node.js 20.16");
   const { port } = new URL(await mockNode(t, simpleNode()));
   const hung = createServer((socket) => socket.on("error", () => {}).resume());
   await once(hung.listen(port, "127.0.0.2"), "listening");

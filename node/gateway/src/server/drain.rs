@@ -37,7 +37,7 @@ impl Drain {
     pub async fn announce(&self) -> Infallible {
         let node = &self.api.node;
         if node.own_elector().is_none() {
-            return pending().await;
+            pending::<()>().await;
         }
         sleep(ANNOUNCES_STOP_AFTER).await;
         // A node that cannot hold the role stops all the same.

@@ -202,7 +202,6 @@ fn load((certificate, key): &(PathBuf, PathBuf)) -> Result<CertifiedKey, OpenErr
     }
     let private = PrivateKeyDer::from_pem_slice(read(key)?.as_bytes());
     let private = private.map_err(|error| failed(key, error.to_string()))?;
-    let provider = rustls::crypto::ring::default_provider();
-    CertifiedKey::from_der(chain, private, &provider)
+    CertifiedKey::from_der(chain, private, &super::tls::provider())
         .map_err(|error| failed(certificate, error.to_string()))
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast::internal::Mutex;
+use rustls::crypto::CryptoProvider;
 use rustls::server::ResolvesServerCert;
 use rustls::version::{TLS12, TLS13};
 use rustls::{AlertDescription, Error, InvalidMessage, ServerConfig};
@@ -38,7 +39,7 @@ struct Failures {
 
 impl Tls {
     pub(super) fn new(certificate: Arc<dyn ResolvesServerCert>) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(provider());
         // With TLS 1.2, rustls has only cipher suites with forward secrecy and authenticated encryption.
         let config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13, &TLS12])
@@ -107,6 +108,15 @@ fn cause_of(error: &Error) -> &'static str {
         Error::AlertReceived(_) => "the client has given up",
         _ => "the client has broken the protocol",
     }
+}
+
+/// The cryptography that the mesh uses too.
+#[expect(
+    deprecated,
+    reason = "ring lacks a post-quantum key exchange, but aws-lc would be a second library in C"
+)]
+pub(super) fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }
 
 #[cfg(test)]

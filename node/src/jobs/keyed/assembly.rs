@@ -461,7 +461,7 @@ impl Assembly {
             self.begin_part(&mut state, submission, name, chunk);
         } else if let Some(part) = participant.part.take() {
             forward(&part, chunk, sizer);
-            participant.part = Some(part).filter(|_| !header.ends);
+            participant.part = (!header.ends).then_some(part);
         }
     }
 
@@ -476,10 +476,10 @@ impl Assembly {
         let is_duplicate = name.clone().is_some_and(|name| !state.names.insert(name));
         let ends = first.ends;
         let (part, chunks) = mpsc::channel(1);
-        let chunks = Some(chunks).filter(|_| !is_duplicate);
+        let chunks = (!is_duplicate).then_some(chunks);
         forward(&part, first, &self.sizer);
         let participant = state.participants.entry(submission).or_default();
-        participant.part = Some(part).filter(|_| !ends);
+        participant.part = (!ends).then_some(part);
         participant.is_named = name.is_some() && !is_duplicate;
         participant.has_duplicate |= is_duplicate;
         let Some(chunks) = chunks else {

@@ -66,7 +66,7 @@ impl WorkerState {
             () if !begins => None,
             () if is_over || header.has_sent => Some(JobReply::Over),
             // The request of the client that begins the job is still in flight.
-            () => Some(JobReply::Busy).filter(|_| !header.begins),
+            () => (!header.begins).then_some(JobReply::Busy),
         };
         if let Some(refusal) = refusal {
             drop(assemblies);

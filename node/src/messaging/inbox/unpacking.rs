@@ -229,7 +229,7 @@ impl Inbox {
         let addressing = Addressing::ToAll(flow);
         let source = Arc::new(self.source(origin, addressing, seq, alone(headers)));
         // A relay reports the skips of its programs itself.
-        let unread = Some(large).filter(|_| !self.reader.is_exempt());
+        let unread = (!self.reader.is_exempt()).then_some(large);
         let reader = PayloadReader::new(
             Arc::clone(&source),
             download,

@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::fmt;
 
+use postcard::{DecodeError, DeserializerError};
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess,
     VariantAccess, Visitor,
@@ -26,11 +27,21 @@ pub(super) fn from_bytes<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Why> 
     if is_too_deep.get() {
         return Err(Why::TooDeep);
     }
-    let value = value.map_err(Why::Malformed)?;
-    match deserializer.finalize().map_err(Why::Malformed)? {
+    let value = value.map_err(malformed)?;
+    match deserializer.finalize().map_err(malformed)? {
         [] => Ok(value),
         rest => Err(Why::LeftOver(rest.len())),
     }
+}
+
+/// Postcard's errors print only the names of their variants.
+fn malformed<Pop, End>(error: DeserializerError<Pop, End>) -> Why {
+    let reason = match error {
+        DeserializerError::Decode(DecodeError::Pop(_)) => "it ends too early",
+        DeserializerError::Decode(_) | DeserializerError::Custom(_) => "a value is invalid",
+        _ => "the type needs a self-describing format",
+    };
+    Why::Malformed(reason)
 }
 
 #[derive(Clone, Copy)]

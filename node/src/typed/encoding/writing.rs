@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 
+use postcard::SerializerError;
 use serde::ser::{
     Error as _, Serialize, SerializeMap, SerializeSeq, SerializeStruct, SerializeStructVariant,
     SerializeTuple, SerializeTupleStruct, SerializeTupleVariant, Serializer,
@@ -22,8 +23,13 @@ pub(super) fn to_vec<T: Serialize>(value: &T, encoding: Encoding) -> Result<Vec<
     };
     let value = level.wrap(value);
     match encoding {
-        Encoding::Postcard => postcard::to_stdvec(&value)
-            .map_err(|error| refusal.take().unwrap_or(EncodeError::Postcard(error))),
+        Encoding::Postcard => postcard::to_vec(&value).map_err(|error| {
+            let reason = match error {
+                SerializerError::SeqLengthUnknown => "a sequence or map does not tell its length",
+                _ => "its `Serialize` implementation has failed",
+            };
+            refusal.take().unwrap_or(EncodeError::Postcard(reason))
+        }),
         Encoding::Json => {
             serde_json::to_vec(&value).map_err(|error| EncodeError::Json(error.to_string()))
         }

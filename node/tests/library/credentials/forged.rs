@@ -20,7 +20,7 @@ async fn elector_and_guest() -> (Node, Node) {
 }
 
 async fn ask(node: &Node, query: &Query) -> QueryReply {
-    let request = postcard::to_stdvec(&Request::from(query.clone())).unwrap();
+    let request = postcard::to_vec(&Request::from(query.clone())).unwrap();
     let reply = node.channel("rolecast:elector:1").request(request).await;
     postcard::from_bytes(&reply.unwrap().payload).unwrap()
 }
@@ -118,7 +118,7 @@ async fn a_guest_reports_only_its_own_progress_in_roles_that_it_may_hold() {
                 channels: vec![(role(name), Since::Back(0), Reading::default())],
                 patterns: Vec::new(),
             });
-            let request = postcard::to_stdvec(&Request::from(report)).unwrap();
+            let request = postcard::to_vec(&Request::from(report)).unwrap();
             let reply = guest.channel("rolecast:elector:1").request(request).await;
             assert_eq!(reply.is_ok(), is_accepted, "{name} of {}", node.id());
         }
@@ -136,7 +136,7 @@ async fn only_a_guest_that_may_work_on_a_queue_reports_to_its_dispatcher() {
         let guest = guest(&credential, &node).await;
 
         let report = DispatchQuery::Report(WorkerReport::default(), ReportDetails::default());
-        let report = postcard::to_stdvec(&report).unwrap();
+        let report = postcard::to_vec(&report).unwrap();
 
         for (queue, is_answered) in [("mail", true), ("orders", false)] {
             let _worker = node.worker(queue).await.unwrap();

@@ -85,7 +85,7 @@ impl ConsumerView<'_> {
 
     /// The messages that have a group, unless groups make no difference.
     fn grouped(&self) -> Option<&Ranges> {
-        Some(&self.role.tags.grouped).filter(|_| !self.is_in_order())
+        (!self.is_in_order()).then_some(&self.role.tags.grouped)
     }
 
     pub(super) fn subqueue(&self, position: u64) -> Subqueue {
@@ -137,12 +137,12 @@ impl Index {
         let next = match (self.next_plain(view), self.next_grouped(view, grouped_max)) {
             (plain, Some(grouped)) if plain.is_none_or(|plain| grouped < plain) => {
                 self.group_cursor = grouped + 1;
-                Some(grouped).filter(|_| view.consumer.pending.contains(grouped))
+                view.consumer.pending.contains(grouped).then_some(grouped)
             }
             (Some(plain), _) => {
                 let skipped = view.grouped().and_then(|all| all.end_of_range_with(plain));
                 self.plain_cursor = skipped.unwrap_or(plain + 1);
-                Some(plain).filter(|_| skipped.is_none())
+                skipped.is_none().then_some(plain)
             }
             (None, _) => return false,
         };

@@ -461,7 +461,7 @@ impl Keeper {
             terms: self.store.terms,
             part,
         };
-        let bytes = postcard::to_stdvec(&served).expect("writing to a Vec cannot fail");
+        let bytes = postcard::to_vec(&served).expect("writing to a Vec cannot fail");
         Reply::Backup(bytes.into())
     }
 

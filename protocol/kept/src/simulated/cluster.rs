@@ -473,7 +473,7 @@ impl Cluster {
             tap.push(Tapped {
                 from,
                 to,
-                bytes: postcard::to_stdvec(&envelope).expect("it encodes"),
+                bytes: postcard::to_vec(&envelope).expect("it encodes"),
             });
         }
         if let Some(filter) = &mut self.network.filter

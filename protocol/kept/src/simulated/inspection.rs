@@ -188,7 +188,7 @@ impl StateCopy {
     pub fn through_snapshot(&self) -> Self {
         let mut copy = State::default();
         for piece in self.0.clone().into_pieces(true) {
-            let bytes = postcard::to_stdvec(&piece).expect("writing to a Vec cannot fail");
+            let bytes = postcard::to_vec(&piece).expect("writing to a Vec cannot fail");
             copy.add(postcard::from_bytes(&bytes).expect("a piece decodes"));
         }
         StateCopy(copy)

@@ -303,7 +303,7 @@ impl Journal {
             if !self.segments.load(first, &mut bytes) {
                 return None;
             }
-            let mut words = (first..).step_by(8).zip(bytes.chunks_exact(8));
+            let mut words = (first..).step_by(8).zip(bytes.as_chunks::<8>().0);
             let tag = words.find(|(address, word)| **word == (address ^ salt).to_le_bytes());
             tag.map(|(address, _)| address)
         })

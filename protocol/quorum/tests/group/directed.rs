@@ -194,7 +194,7 @@ impl Trio {
 const NAMES: [&str; 4] = ["chat", "ledger", "ch*", "led*"];
 
 fn over_the_wire(message: &PeerMessage) -> PeerMessage {
-    postcard::from_bytes(&postcard::to_stdvec(message).unwrap()).unwrap()
+    postcard::from_bytes(&postcard::to_vec(message).unwrap()).unwrap()
 }
 
 fn name(role: &str) -> RoleName {

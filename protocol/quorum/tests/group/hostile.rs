@@ -14,7 +14,7 @@ const SEATS: u8 = 3;
 
 /// Changes a few bytes of a value's encoding, and decodes the result if it is valid.
 fn spoil<T: Serialize + DeserializeOwned>(rng: &mut ChaCha8Rng, value: &T) -> Option<T> {
-    let mut bytes = postcard::to_stdvec(value).expect("it can be written");
+    let mut bytes = postcard::to_vec(value).expect("it can be written");
     for _ in 0..rng.random_range(1..4) {
         let index = rng.random_range(0..bytes.len());
         bytes[index] = match rng.random_range(0..3) {

@@ -349,7 +349,8 @@ impl Workforce {
             };
             let this = self.clone();
             let late = stream.micros(0, 2_000_000);
-            let early = Some(stream.micros(1_000, 1_000_000)).filter(|_| stream.percent(50));
+            let early_us = stream.micros(1_000, 1_000_000);
+            let early = stream.percent(50).then_some(early_us);
             member.process.spawn(async move {
                 sleep(late).await;
                 for patience in early.into_iter().chain([KEYED_EVERY]) {

@@ -81,12 +81,12 @@ impl Chain {
     }
 
     fn add_bytes(&mut self, bytes: &[u8]) {
-        let mut blocks = bytes.chunks_exact(64);
-        if blocks.len() > 0 {
+        let (blocks, tail) = bytes.as_chunks::<64>();
+        if !blocks.is_empty() {
             // Four chains side by side, because each of them waits for its own product.
             let mut lanes: [Chain; 4] = std::array::from_fn(|lane| Chain(self.0 ^ LANES[lane]));
-            for block in &mut blocks {
-                for (lane, pair) in lanes.iter_mut().zip(block.chunks_exact(16)) {
+            for block in blocks {
+                for (lane, pair) in lanes.iter_mut().zip(block.as_chunks::<16>().0) {
                     lane.add_pair(pair);
                 }
             }
@@ -94,11 +94,10 @@ impl Chain {
             self.add(a, b);
             self.add(c, d);
         }
-        let mut pairs = blocks.remainder().chunks_exact(16);
-        for pair in &mut pairs {
+        let (pairs, rest) = tail.as_chunks::<16>();
+        for pair in pairs {
             self.add_pair(pair);
         }
-        let rest = pairs.remainder();
         if !rest.is_empty() {
             let mut last = [0; 16];
             last[..rest.len()].copy_from_slice(rest);
@@ -106,8 +105,7 @@ impl Chain {
         }
     }
 
-    /// Sixteen bytes.
-    fn add_pair(&mut self, pair: &[u8]) {
+    fn add_pair(&mut self, pair: &[u8; 16]) {
         let (one, other) = pair.split_at(8);
         self.add(word(one), word(other));
     }

@@ -18,7 +18,7 @@ pub fn in_order<T: Send>(
     let next = AtomicUsize::new(0);
     // A job that is begun is done, so that the order has no holes.
     let begin = || {
-        next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |index| {
+        next.try_update(Ordering::Relaxed, Ordering::Relaxed, |index| {
             (index < count && !stop(index)).then(|| index + 1)
         })
         .ok()

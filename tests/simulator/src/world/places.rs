@@ -186,7 +186,7 @@ fn node_id(seed: u64, slot: Slot, key: u16) -> NodeId {
     let place = u64::from(slot) << 16 | u64::from(key);
     let mut stream = Stream::new(seed, Purpose::Key, place);
     let mut bytes = [0u8; 32];
-    for chunk in bytes.chunks_exact_mut(8) {
+    for chunk in bytes.as_chunks_mut::<8>().0 {
         chunk.copy_from_slice(&stream.between(0, u64::MAX).to_be_bytes());
     }
     NodeId::from_bytes(bytes)

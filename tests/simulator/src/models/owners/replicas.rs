@@ -88,7 +88,7 @@ impl Replicas {
                 state: state.clone(),
                 states: BTreeMap::new(),
             });
-        let encoded = postcard::to_stdvec(state).expect("writing to a Vec cannot fail");
+        let encoded = postcard::to_vec(state).expect("writing to a Vec cannot fail");
         if committed
             .states
             .insert(index, encoded.clone())

@@ -28,7 +28,7 @@ impl Store {
             sleep(stream.micros(200_000, 3_000_000)).await;
             let role = *stream.pick(&[Self::GUEST_ROLE, Self::GUEST_ROLE, ORDERS, JOBS, VAULT]);
             let query = self.any_query(&node, role, &mut stream);
-            let bytes = postcard::to_stdvec(&query).expect("writing to a Vec cannot fail");
+            let bytes = postcard::to_vec(&query).expect("writing to a Vec cannot fail");
             let keeper = node.channel(format!("{KEEPER_PREFIX}any"));
             let index = stream.index(self.keepers().into());
             let holders = keeper.holders().await.unwrap_or_default();

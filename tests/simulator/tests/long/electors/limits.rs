@@ -20,7 +20,7 @@ async fn start(sim: &Sim) -> (Node, Node) {
 }
 
 async fn ask(elector: &Node, query: Query) -> QueryReply {
-    let query = postcard::to_stdvec(&Request::from(query)).unwrap();
+    let query = postcard::to_vec(&Request::from(query)).unwrap();
     let channel = elector.channel("rolecast:elector:1");
     postcard::from_bytes(&channel.request(query).await.unwrap().payload).unwrap()
 }
