@@ -20,7 +20,6 @@ const PURE: [&str; 24] = [
     "bytes",
     "cfg-if",
     "chacha20",
-    "cobs",
     // Asks the processor what it can do; the generator's output does not depend on it.
     "cpufeatures",
     // Likewise; the checksum does not depend on it.
@@ -34,6 +33,7 @@ const PURE: [&str; 24] = [
     // Of `cpufeatures` on ARM.
     "libc",
     "postcard",
+    "postcard-core",
     "rand",
     "rand_core",
     "rolecast-kept",

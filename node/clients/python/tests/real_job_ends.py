@@ -146,6 +146,8 @@ class Threads(JobCase):
         self.work(note, time_limit=3)
         with self.assertLogs("rolecast"):
             self.submit("", attempts=1, wait=False)
+            # A kept job may start after a later one that is awaited.
+            eventually(lambda: threads)
             self.submit("beside")
             may_end.set()
             eventually(lambda: not threads[1].is_alive())

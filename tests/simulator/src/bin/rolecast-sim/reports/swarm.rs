@@ -6,6 +6,7 @@
 //! A slow node is blocked for the time of an anomaly, runs for a moment, and is blocked again (Dadgar, Phillips, Currey: "Lifeguard: Local Health Awareness for More Accurate Failure Detection", 2017, section V).
 //! There are two ways to be blocked, see [`Slowness`].
 
+mod codec;
 mod detector;
 mod links;
 mod own;

@@ -11,15 +11,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use foca::{
-    BroadcastHandler, Config, Foca, Invalidates, Member, Notification, PostcardCodec, Runtime,
-    Timer,
-};
+use foca::{BroadcastHandler, Config, Foca, Invalidates, Member, Notification, Runtime, Timer};
 use rand::SeedableRng as _;
 use rand::rngs::ChaCha8Rng;
 use rolecast_membership::Time;
 use serde::{Deserialize, Serialize};
 
+use super::codec::PostcardCodec;
 use super::detector::{Act, Detector, Heard, PlaceIndex};
 
 /// A node of plain `foca`.
