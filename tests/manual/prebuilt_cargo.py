@@ -2,7 +2,7 @@
 """Carries out the cargo commands of the manual with rustc, and with crates that are built already.
 
 Cargo would compile Rolecast again for a package outside the workspace, which takes minutes.
-PREBUILT_CRATES maps the crates' names to their rlibs. `rust.py --from-git` uses the real cargo.
+PREBUILT_CRATES has what `harness.crates` returns. `rust.py --from-git` uses the real cargo.
 """
 
 import json
@@ -25,11 +25,10 @@ def call(*command: str | Path) -> None:
 
 def compile_program(source: Path, name: str, *flags: str) -> Path:
     """Compiles the package's library, if it has one, and then a program or a test."""
-    rlibs = json.loads(os.environ["PREBUILT_CRATES"])
-    rustc = ["rustc", "--edition=2024", "-Dwarnings"]
+    rlibs, search = json.loads(os.environ["PREBUILT_CRATES"])
+    rustc = ["rustc", "--edition=2024", "-Dwarnings", *search]
     for crate in ADDED.read_text().split():
-        rlib = Path(rlibs[crate])
-        rustc += ["--extern", f"{crate}={rlib}", "-L", f"dependency={rlib.parent}"]
+        rustc += ["--extern", f"{crate}={rlibs[crate]}"]
     OUTPUT.mkdir(exist_ok=True)
     if LIBRARY.exists():
         call(*rustc, LIBRARY, "--crate-type=lib", "--crate-name", PACKAGE, "--out-dir", OUTPUT)

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from harness import Lab, is_isolated, run, run_tests
+from harness.crates import prebuilt_crates
 from pasting import BIN, ROOT, Block, Terminal, blocks_of, fresh_machine, run_isolated
 
 URL = ROOT.as_uri()
@@ -118,17 +119,6 @@ def tutorial(lab: Lab) -> None:
 TESTS = {"readme": readme, "tutorial": tutorial}
 
 
-def prebuilt_crates() -> dict[str, str]:
-    """Maps crates to their rlibs. target/ can have several, and only cargo knows which match."""
-    cargo = ["cargo", "long", "--test", "check", "--no-run", "-q", "--message-format=json"]
-    return {
-        message["target"]["name"]: file
-        for message in map(json.loads, run(*cargo, cwd=ROOT, within=None).stdout.splitlines())
-        for file in message.get("filenames", [])
-        if file.endswith(".rlib")
-    }
-
-
 def download_dependencies(folder: Path) -> None:
     """Fills cargo's cache with what the README adds, because the tests have no network."""
     create = next(block for block in blocks_of("README.md") if block.language == "sh")
@@ -164,7 +154,7 @@ def main() -> int:
         with Lab() as lab:
             download_dependencies(lab.folder)
     else:
-        env["PREBUILT_CRATES"] = json.dumps(prebuilt_crates())
+        env["PREBUILT_CRATES"] = json.dumps(prebuilt_crates(ROOT))
     follow = partial(run_isolated, tools=["cargo", "rustc"], env=env, within=BUILT_WITHIN_S)
     tests = {
         name: partial(follow, __file__, args.rolecast, name) for name in TESTS if args.only in name

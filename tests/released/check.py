@@ -8,7 +8,6 @@ An example that today's manual has unchanged is left to today's tests, unless yo
 """
 
 import argparse
-import json
 import os
 import re
 import shlex
@@ -21,6 +20,7 @@ from functools import cache, partial
 from pathlib import Path
 
 from harness import Failure, Skip, run, run_tests
+from harness.crates import prebuilt_crates
 
 ROOT = Path(__file__).resolve().parents[2]
 BREAKS = Path(__file__).with_name("breaks.toml")
@@ -206,17 +206,10 @@ def doc_tests_of_today() -> set[str]:
     return {block for file in sources + pages for _, block in rust_blocks(file)}
 
 
-@cache
 def libraries() -> list[str]:
     """Returns the flags with which rustc finds the crates that the long tests have built."""
-    cargo = ["cargo", "long", "--test", "check", "--no-run", "-q", "--message-format=json"]
-    flags = []
-    for message in map(json.loads, run(*cargo, cwd=ROOT, within=None).stdout.splitlines()):
-        for file in message.get("filenames", []):
-            if file.endswith(".rlib") and message["target"]["name"] in CRATES.split():
-                flags += ["--extern", f"{message['target']['name']}={file}"]
-                flags += ["-L", f"dependency={Path(file).parent}"]
-    return flags
+    rlibs, search = prebuilt_crates(ROOT)
+    return [*search, *(f"--extern={crate}={rlibs[crate]}" for crate in CRATES.split())]
 
 
 def check_needed(edit: Edit, without_it: Manual, rolecast: str) -> None:
