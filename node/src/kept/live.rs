@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rolecast_kept::{Found, Message, Query, Reply};
@@ -42,6 +43,8 @@ struct Due {
 pub(super) struct Live {
     confirmed: OnceLock<mpsc::UnboundedSender<(Vec<Confirmed>, ShutdownGuard)>>,
     due: OnceLock<mpsc::UnboundedSender<(Due, ShutdownGuard)>>,
+    /// Whether the latest message has not reached its listeners.
+    has_failed: AtomicBool,
 }
 
 /// Whether the sender's node publishes a message when that is stored.
@@ -110,9 +113,10 @@ async fn publish_by_role(core: &Core, batch: Vec<Confirmed>) {
     let mut roles = FutureSet::new();
     for (role, messages) in by_role {
         let channel = live_channel(core, &role);
+        let core = core.clone();
         roles.push(async move {
             for confirmed in messages {
-                if !publish(&channel, confirmed.position, &confirmed.message).await {
+                if !publish(&core, &channel, confirmed.position, &confirmed.message).await {
                     break;
                 }
             }
@@ -139,7 +143,7 @@ async fn read_and_publish(core: &Core, role: RoleName, positions: Vec<u64>) {
         }
         if let Ok(index) = find(&page)
             && !page[index].message.properties().is_job()
-            && !publish(&channel, position, &page[index].message).await
+            && !publish(core, &channel, position, &page[index].message).await
         {
             return;
         }
@@ -152,14 +156,21 @@ fn live_channel(core: &Core, role: &RoleName) -> Channel {
 }
 
 /// Returns whether the role has a listener that the message has gone to.
-async fn publish(channel: &Channel, position: u64, message: &Message) -> bool {
+async fn publish(core: &Core, channel: &Channel, position: u64, message: &Message) -> bool {
+    let has_failed = &core.keepers().live.has_failed;
+    // Only one message waits for the mesh, because the senders of the next ones wait for its room.
+    if core.is_outside() && has_failed.load(Ordering::Relaxed) {
+        return false;
+    }
     let published = channel
         .publish(message.payload())
         .headers(&message.headers())
         .key(position.to_le_bytes().to_vec())
         .in_one_piece()
         .timeout(PUBLISHED_WITHIN);
-    match published.await {
+    let result = published.await;
+    has_failed.store(result.is_err(), Ordering::Relaxed);
+    match result {
         Ok(receipt) => receipt.seq().0 > 0,
         Err(error) => {
             tracing::warn!(%error, role = ?channel.role(), "kept messages are stored, but have not reached the listeners");

@@ -225,7 +225,7 @@ pub(crate) enum Command {
     /// Removes the oldest history of all roles, until this much is free.
     Evict {
         amount: Amount,
-        /// Whether the results that nobody has fetched go too, after all other history.
+        /// Whether the oldest results go, fetched or not, instead of the finished messages and the fetched results.
         takes_unfetched: bool,
     },
 }

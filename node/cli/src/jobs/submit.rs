@@ -60,7 +60,7 @@ pub(crate) struct SubmitArgs {
     /// Give up after this long, even if the job is running. With --keep, only this command gives up, with exit code 75, and the job continues. With --no-wait, the job becomes a dead letter after this long
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
-    /// Maximum number of attempts if workers fail or die. With 1, the job runs at most once [default: 3]
+    /// Maximum number of attempts if workers fail or die. With 1, the job runs at most once [default: 3, or 30 for a kept job]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
     /// The pause between attempts, such as 1s..10m. It doubles from FIRST to LONGEST, with jitter [default: 100ms, growing fourfold up to 1m; with --keep or --no-wait, the back-off of the queue's consumer]

@@ -39,7 +39,7 @@ pub(super) struct ConsumerArgs {
     /// Remove the filter
     #[arg(long, conflicts_with = "conditions", group = "settings")]
     no_where: bool,
-    /// Make a message a dead letter after this many failed attempts [initially: 3]
+    /// Make a message a dead letter after this many failed attempts [initially: 30]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), group = "settings")]
     attempts: Option<u32>,
     /// The pause between attempts, which doubles from FIRST to LONGEST [initially: 1s..10m]

@@ -35,7 +35,7 @@ pub(crate) struct ConsumerOptions {
     /// The consumer's name. Each consumer gets every message, and commands with the same name share the work [default: default]
     #[arg(long = "as", value_name = "CONSUMER", requires = "kept")]
     consumer: Option<String>,
-    /// Make a message a dead letter after this many failed attempts. The consumer remembers the value [initially: 3]
+    /// Make a message a dead letter after this many failed attempts. The consumer remembers the value [initially: 30]
     #[arg(long, value_name = "N", requires = "kept", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
     /// The pause between attempts, which doubles from FIRST to LONGEST. The consumer remembers the value [initially: 1s..10m]

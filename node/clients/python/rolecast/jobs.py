@@ -491,7 +491,7 @@ async def await_result(job: BaseJob, result: Awaitable[object]) -> Returned:
     try:
         if not databases.is_used():
             return await result
-        async with databases.renewed(job):
+        async with databases.renewed():
             return await result
     except asyncio.CancelledError as error:
         if is_overdue:

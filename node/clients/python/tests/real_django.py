@@ -4,7 +4,7 @@ from .clients import RealCase
 from .harness import PATIENCE_S
 
 HEAD = """
-import asyncio, sys, django, rolecast, rolecast.aio
+import asyncio, sys, time, django, rolecast, rolecast.aio
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.db import connection, transaction
@@ -16,6 +16,9 @@ def query(job):
         cursor.execute("select 1")
     if job.text == "restart":
         connection.connection.close()
+    if job.text == "hang":
+        print("hangs", flush=True)
+        time.sleep(3600)
     return "queried"
 async def query_async(job):
     return await sync_to_async(query)(job)
@@ -48,3 +51,13 @@ class Connections(RealCase):
 
     def test_a_transaction_around_the_worker_stays_open(self):
         self.check(f"with transaction.atomic(): {WORKERS[0]}", self.name, "first", "next")
+
+    def test_a_hung_query_does_not_hold_up_other_coroutines(self):
+        main = "asyncio.run(rolecast.aio.Mesh(url).work(queue, query_async, at_once=2))"
+        worker = self.lab.python(HEAD + main, self.node.url, self.name)
+        self.addCleanup(worker.kill)
+        self.mesh.submit(self.name, "hang", attempts=1, wait=False)
+        worker.expect("hangs")
+        for text in ["restart", "next", "next"]:
+            result = self.mesh.submit(self.name, text, attempts=1, timeout=20)
+            self.assertEqual(result.text, "queried")

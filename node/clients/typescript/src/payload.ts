@@ -161,8 +161,9 @@ function checkJson(given: unknown): void {
   }
   if (typeof value !== "object" || value === null) return;
   const items = Array.isArray(value) ? value : Object.values(value);
-  if (items.length === 0 && ["Map", "Set", "Promise"].includes(tagOf(value))) {
-    throw new TypeError(`JSON cannot encode a ${tagOf(value)}`);
+  const isPlain = ["Object", "Array"].includes(tagOf(value)) || ArrayBuffer.isView(value);
+  if (items.length === 0 && !isPlain) {
+    throw new TypeError(`JSON cannot encode this ${tagOf(value)}`);
   }
   for (const item of items) checkJson(item);
 }

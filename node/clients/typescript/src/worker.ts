@@ -403,7 +403,7 @@ export class Worker implements Drainable {
       if (!isRunning || !this.leavesOverdueHandlers) return;
       cancel = after(HANGS_AFTER_MS, async () => {
         await attempt.awaitEnd();
-        if (!isRunning) return;
+        if (!isRunning || !this.#attempts.has(attempt)) return;
         caller.warn(`a job of ${queue} hangs, so the worker goes on without it`);
         this.#freeSlot(attempt);
       });
@@ -430,10 +430,13 @@ export class Worker implements Drainable {
         const message = `the time limit of ${limitMs} ms was exceeded`;
         attempt.lease.end(message);
         if (!this.leavesOverdueHandlers) return;
-        if (limitMs < timeLimitMs) {
+        const isKept = attempt.job.position !== undefined;
+        if (isKept || limitMs < timeLimitMs) {
           caller.warn(`a job of ${queue} hangs, so the worker goes on without it`);
         }
-        reject(new DOMException(message, "TimeoutError"));
+        // The keepers hold back the rest of an ordered job's group until its end is reported.
+        if (isKept) this.#freeSlot(attempt);
+        else reject(new DOMException(message, "TimeoutError"));
       });
       (async () => handler(attempt.job))().finally(cancel).then(resolve, reject);
     });

@@ -50,6 +50,22 @@ for (const limit of ["alive", "timeLimit"]) {
   });
 }
 
+test("a kept job frees its slot at the time limit, and ends only with its handler", async (t) => {
+  const calls = [];
+  const node = simpleNode({ jobs: 2, job: { position: 1, group: "a" }, calls });
+  const mesh = new Mesh({ url: await mockNode(t, node), onWarning() {} });
+  const ends = () => calls.filter((call) => /\/(done|failed)/.test(call));
+  const first = Promise.withResolvers();
+  const seen = [];
+  const handler = () => {
+    if (seen.push(ends()) === 1) return first.promise;
+    first.resolve();
+    mesh.drain();
+  };
+  await mesh.work("jobs", handler, { timeLimit: "300ms" });
+  assert.deepEqual(seen, [[], []]);
+});
+
 test("a job's lease counts from when its heartbeat was sent", async (t) => {
   const skip = skippingClock(t);
   const serve = simpleNode();

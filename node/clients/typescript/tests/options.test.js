@@ -43,7 +43,7 @@ test("a payload that JSON would write as null or {} is refused", async (t) => {
   const calls = [];
   const mesh = new Mesh(await mockNode(t, simpleNode({ calls })));
   const wrong = [NaN, { price: [Infinity] }, new Map([[1, 2]]), json({ tags: new Set("a") })];
-  for (const payload of [...wrong, { user: Promise.resolve() }]) {
+  for (const payload of [...wrong, { user: Promise.resolve() }, new Response(), new Error()]) {
     await assert.rejects(mesh.send("chat", payload), { name: "TypeError", message: /JSON cannot/ });
   }
   assert.deepEqual(calls, []);

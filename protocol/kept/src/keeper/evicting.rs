@@ -25,6 +25,7 @@ const HISTORY_SHARE: u64 = 24;
 /// Results that nobody has fetched are evicted beyond two thirds.
 const UNFETCHED_SHARE: u64 = 32;
 /// Beside a backlog, they may have an eighth until a send needs it, so that their submitters have time to fetch them.
+/// Other history keeps as much beside them, or old results would leave a late consumer nothing.
 const SPARED_SHARE: u64 = 6;
 /// Compaction leaves a segment alone that is three quarters live, so only so much of a store is sure to be usable.
 const USABLE_SHARE: u64 = 36;
@@ -153,42 +154,53 @@ impl Leader<'_> {
             return Ok(());
         }
         let now_ms = self.now_ms();
-        let eviction = self.eviction(self.store.state.size());
+        let has_evictions = !self.evictions().is_empty();
         let fetches = &mut self.state.evicting.fetches;
-        let is_due = eviction.is_some()
+        let is_due = has_evictions
             || fetches.count >= REMOVALS_MAX / 4
             || fetches.since_ms + FETCHES_COLLECTED_MS <= now_ms;
-        if fetches.count > 0 && is_due {
-            let all = std::mem::take(fetches).positions.into_iter();
-            let all = all.map(|(name, own)| (name, own.into_ranges().collect()));
-            let command = Command::NoteFetched(all.collect());
-            self.propose(&command, &[], Proposal::Preliminary)?;
+        if fetches.count == 0 || !is_due {
+            return self.evict();
         }
-        if let Some(command) = eviction {
-            self.state.evicting.is_proposing = self.propose(&command, &[], Proposal::Eviction)?;
+        let all = std::mem::take(fetches).positions.into_iter();
+        let all = all.map(|(name, own)| (name, own.into_ranges().collect()));
+        let command = Command::NoteFetched(all.collect());
+        self.state.evicting.is_proposing = self.propose(&command, &[], Proposal::Eviction)?;
+        Ok(())
+    }
+
+    fn evict(&mut self) -> io::Result<()> {
+        let mut evictions = self.evictions();
+        if let Some(last) = evictions.pop() {
+            for earlier in evictions {
+                self.propose(&earlier, &[], Proposal::Preliminary)?;
+            }
+            self.state.evicting.is_proposing = self.propose(&last, &[], Proposal::Eviction)?;
         }
         Ok(())
     }
 
-    /// Goes on at once after an entry that has evicted many records, since it may have reached its limit.
+    /// Goes on at once after recording fetches, or after evicting so many records that the entry may have reached its limit.
     pub(super) fn on_eviction_committed(&mut self, effect: &Effect) -> io::Result<()> {
         self.state.evicting.is_proposing = false;
         match effect {
-            Effect::Evicted(records) if *records >= MANY_RECORDS => self.propose_eviction(),
-            _ => Ok(()),
+            Effect::Evicted(records) if *records < MANY_RECORDS => Ok(()),
+            _ => self.evict(),
         }
     }
 
-    fn eviction(&self, size: Size) -> Option<Command> {
+    fn evictions(&self) -> Vec<Command> {
+        let size = self.store.state.size();
         let first = size.first_to_evict;
         let history = first + size.unfetched;
         if history.records == 0 {
-            return None;
+            return Vec::new();
         }
         let capacity = self.capacity();
         let mut first_bound = capacity.share(HISTORY_SHARE);
         let mut last_bound = capacity.share(UNFETCHED_SHARE);
-        let mut spared = capacity.share(SPARED_SHARE);
+        let spared = capacity.share(SPARED_SHARE);
+        let mut is_wanted = false;
         if let Some(bytes) = self.state.evicting.wanted_bytes.filter(|bytes| {
             // No history is given up for a batch that is too large even without it.
             let others = size.bytes - history.bytes;
@@ -201,25 +213,39 @@ impl Leader<'_> {
                 .share(48_u64.saturating_sub(SHARE_PER_TICK * ticks));
             first_bound = first_bound.min(bound);
             last_bound = last_bound.min(bound);
-            spared = Capacity::default();
+            is_wanted = true;
         }
-        let last = last_bound.excess_of(size);
-        let spared_records = spared.memory_bytes / RECORD_MEMORY_BYTES;
-        let last = Amount {
-            records: (last.records).min(history.records.saturating_sub(spared_records)),
-            bytes: (last.bytes).min(history.bytes.saturating_sub(spared.disk_bytes)),
+        let excess = first_bound.excess_of(size);
+        let last_excess = last_bound.excess_of(size);
+        let split = |of: fn(Amount) -> u64, spared: u64| {
+            let unspared = |amount| of(amount).saturating_sub(spared);
+            let without_unfetched = of(excess).saturating_sub(of(size.unfetched));
+            let of_first = without_unfetched
+                .max(unspared(first))
+                .min(of(excess))
+                .min(of(first));
+            let rest = of(last_excess).saturating_sub(of_first);
+            let of_results = rest.min(unspared(size.unfetched));
+            if !is_wanted {
+                return [of_first, of_results];
+            }
+            // What is spared goes too, in the same order.
+            let further = (rest - of_results).min(of(first) - of_first);
+            [of_first + further, (rest - further).min(of(size.unfetched))]
         };
-        let takes_unfetched = last.records > first.records || last.bytes > first.bytes;
-        let amount = if takes_unfetched {
-            last
-        } else {
-            first_bound.excess_of(size)
+        let records = split(|own| own.records, spared.memory_bytes / RECORD_MEMORY_BYTES);
+        let bytes = split(|own| own.bytes, spared.disk_bytes);
+        let evict = |takes_unfetched: bool| {
+            let amount = Amount {
+                records: records[usize::from(takes_unfetched)],
+                bytes: bytes[usize::from(takes_unfetched)],
+            };
+            (amount != Amount::default()).then_some(Command::Evict {
+                amount,
+                takes_unfetched,
+            })
         };
-        let is_due = takes_unfetched || first.records > 0 && amount != Amount::default();
-        is_due.then_some(Command::Evict {
-            amount,
-            takes_unfetched,
-        })
+        [false, true].into_iter().filter_map(evict).collect()
     }
 
     /// The size of a state beside which a batch should fit.

@@ -240,9 +240,9 @@ impl Role {
     }
 
     fn candidate(&self) -> Option<Candidate> {
-        let candidate = |table, position: Option<u64>, is_unfetched| {
+        let candidate = |table, position: Option<u64>| {
             Some(Candidate {
-                is_unfetched,
+                is_unfetched: false,
                 stored_ms: self.table(table).get(position?)?.stored_ms,
                 position: position?,
                 table,
@@ -251,11 +251,22 @@ impl Role {
         let History {
             messages, fetched, ..
         } = &self.history;
-        let message = candidate(Table::Messages, messages.positions.first_from(0), false);
-        let result = candidate(Table::Results, fetched.positions.first_from(0), false);
-        message.into_iter().chain(result).min().or_else(|| {
-            let first = self.results.from(0).next();
-            candidate(Table::Results, first.map(|(position, _)| position), true)
+        let message = candidate(Table::Messages, messages.positions.first_from(0));
+        let result = candidate(Table::Results, fetched.positions.first_from(0));
+        message
+            .into_iter()
+            .chain(result)
+            .min()
+            .or_else(|| self.oldest_result())
+    }
+
+    fn oldest_result(&self) -> Option<Candidate> {
+        let (position, slot) = self.results.from(0).next()?;
+        Some(Candidate {
+            is_unfetched: true,
+            stored_ms: slot.stored_ms,
+            position,
+            table: Table::Results,
         })
     }
 
@@ -320,22 +331,28 @@ impl State {
     /// Evicts the oldest history of all roles until an amount is free, or as much as one entry may; returns the number of records.
     pub(super) fn evict_history(&mut self, amount: Amount, takes_unfetched: bool) -> u64 {
         let mut roles = Vec::from_iter(self.roles.values_mut());
+        let next_of = |role: &Role, index| {
+            let next = if takes_unfetched {
+                role.oldest_result()
+            } else {
+                role.candidate().filter(|next| !next.is_unfetched)
+            };
+            Some(Reverse((next?, index)))
+        };
         let firsts = roles.iter().enumerate();
-        let mut queue = BinaryHeap::from_iter(
-            firsts.filter_map(|(index, role)| Some(Reverse((role.candidate()?, index)))),
-        );
+        let mut queue =
+            BinaryHeap::from_iter(firsts.filter_map(|(index, role)| next_of(role, index)));
         let mut freed = Amount::default();
         let mut work = 0;
         while (freed.bytes < amount.bytes || freed.records < amount.records)
             && work < REMOVALS_MAX
             && let Some(Reverse((next, index))) = queue.pop()
-            && (takes_unfetched || !next.is_unfetched)
         {
             let role = &mut roles[index];
             freed.bytes += role.evict_record(next);
             freed.records += 1;
             work += role.removal_cost();
-            queue.extend(role.candidate().map(|next| Reverse((next, index))));
+            queue.extend(next_of(role, index));
         }
         freed.records
     }

@@ -190,6 +190,23 @@ fn results_that_nobody_has_fetched_go_last() {
 }
 
 #[test]
+fn old_results_that_nobody_fetches_leave_room_for_new_history() {
+    let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
+    let id = consumer("orders", "billing");
+    cluster.subscribe(&id);
+    let order = [Message::new(&PLAIN, &[1; 100])];
+    for round in 0..200 {
+        cluster.run_job(&JOB, 10_000);
+        if round >= 100 {
+            cluster.store_all("orders", &order);
+            cluster.finish(&id, 1);
+        }
+    }
+    cluster.run_for(1_000);
+    assert_eq!(cluster.positions("orders"), Vec::from_iter(1..=100));
+}
+
+#[test]
 fn history_yields_to_the_limit_of_its_role() {
     let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
     let id = consumer("a", "b");

@@ -119,3 +119,19 @@ fn a_listener_that_does_not_read_delays_no_send_and_is_told_what_it_has_missed()
         assert_eq!(received + missed, COUNT);
     });
 }
+
+#[test]
+fn a_sole_keeper_whose_seeds_are_down_stores_without_waiting_for_them() {
+    check(|sim| async move {
+        let builder = sim.builder().disk(Disk::default()).elector(1, 1);
+        let builder = builder.seeds(["192.0.2.1:7946"]).store("store");
+        let keeper = builder.start().await.unwrap();
+        let orders = keeper.channel("orders").keep(DAY);
+        orders.multicast("").timeout(secs(60)).await.unwrap();
+        let began = sim.now();
+        for _ in 0..40 {
+            orders.multicast(vec![0; KEPT_BYTES_MAX]).await.unwrap();
+        }
+        assert!(sim.now() - began < secs(10), "{:?}", sim.now() - began);
+    });
+}

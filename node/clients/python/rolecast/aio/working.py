@@ -90,7 +90,7 @@ class Worker:
                 if not feed.begin(job):
                     continue
                 try:
-                    async with databases.renewed(job):
+                    async with databases.renewed():
                         yield job
                 except BaseException:
                     feed.drain()

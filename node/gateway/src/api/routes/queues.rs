@@ -89,7 +89,7 @@ fn submit() -> Route {
         .takes([
             QUEUE,
             query("priority", Kind::Integer(0, 255), "Jobs with a higher priority start first"),
-            query("attempts", Kind::Integer(0, u32::MAX as u64), "The maximum number of attempts, 3 by default. An attempt is used up when the job fails or its worker dies. With 1 the job runs at most once, and 0 counts as 1"),
+            query("attempts", Kind::Integer(0, u32::MAX as u64), "The maximum number of attempts: by default 3, or 30 for a kept job. An attempt is used up when the job fails or its worker dies. With 1 the job runs at most once, and 0 counts as 1"),
             query("back_off", Kind::Text, "The pause before a retry, as `FIRST..LONGEST`. It doubles after each failed attempt, with jitter. Without this parameter, the pause of a job in memory grows fourfold from 100 ms to a minute, and a kept job uses the back-off of its queue's consumer").example("1s..10m"),
             query("deadline", Kind::Duration, "Give up if no worker has started the job within this time").example("20"),
             query("timeout", Kind::Duration, "Give up after this time, even if the job is running. With `wait`, the job then becomes a dead letter. With `keep` but no `wait`, only the HTTP request times out, and the job continues").example("2m"),
