@@ -114,7 +114,7 @@ pub(crate) struct FlowOut {
     ahead: bool,
     /// In causal order, the flows that batches may depend on.
     /// Each has its index in the destination set and the position that the last batch named as its dependency.
-    sources: BTreeMap<FlowKey, (u32, u64)>,
+    sources: BTreeMap<FlowKey, destination::Source>,
     /// What the members were last told about the stability watermark.
     advertised: Advertised,
     /// Batches retained for members that did not get them directly, if the dissemination sends to only some members.

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rolecast_membership::{NodeId, Time};
+use rolecast_membership::{NodeId, Time, invariant};
 
 use crate::api::mode::Order;
 use crate::api::{Delivery, FlowId, Gap, Origin, Seq};
@@ -392,7 +392,21 @@ pub(crate) fn next_dependencies(
         .flows
         .get_mut(&id)
         .expect("collecting dependencies removes no flow");
-    flow.depend_on(given)
+    let deps = flow.depend_on(given);
+    invariant!(
+        names_all_dependencies(cx, sender, receiver, id),
+        "a member of a causal flow is not told of a dependency"
+    );
+    deps
+}
+
+/// Whether the members of a flow know of everything that was delivered here and may concern them. Otherwise a late message would break the order.
+fn names_all_dependencies(cx: &Context, sender: &Sender, receiver: &Receiver, id: FlowId) -> bool {
+    let flow = &sender.flows[&id];
+    let delivered = delivered_vector(cx, sender, receiver, id);
+    delivered.into_iter().all(|(key, upto)| {
+        flow.tells_all_members_of(key, upto) || !concerns_members(cx, receiver, flow, key)
+    })
 }
 
 /// Whether the flow `key` may address any other member of `flow`.

@@ -11,6 +11,17 @@ use crate::sender::FlowOut;
 use crate::wire::dest_set::{DestMember, DestSet, LargeHead, SOURCES_MAX};
 use crate::wire::{DataHead, Dep, FlowKey, encode_head};
 
+/// A flow on which the batches of a causal flow depend.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Source {
+    /// Its index in the destination set.
+    index: u32,
+    /// The last of its messages that a batch has named.
+    named: u64,
+    /// The first message of that batch.
+    named_in: u64,
+}
+
 impl FlowOut {
     /// The version and the encoded `DestSet` frame of the current destination set.
     pub(crate) fn announcement(&mut self, key: FlowKey) -> (u32, Bytes) {
@@ -83,7 +94,8 @@ impl FlowOut {
 
     fn sources_in_order(&self) -> Vec<FlowKey> {
         let numbered = self.sources.iter();
-        let mut numbered: Vec<(u32, FlowKey)> = numbered.map(|(&key, &(n, _))| (n, key)).collect();
+        let mut numbered: Vec<(u32, FlowKey)> =
+            numbered.map(|(&key, source)| (source.index, key)).collect();
         numbered.sort_unstable();
         numbered.into_iter().map(|(_, key)| key).collect()
     }
@@ -91,7 +103,16 @@ impl FlowOut {
     /// Whether an earlier batch to the current destination set named a dependency on flow `key` up to at least `upto`.
     pub(crate) fn has_named_dependency(&self, key: FlowKey, upto: u64) -> bool {
         let announced = self.sources.get(&key);
-        self.has_sent_to_current_set() && announced.is_some_and(|&(_, announced)| announced >= upto)
+        self.has_sent_to_current_set() && announced.is_some_and(|source| source.named >= upto)
+    }
+
+    /// Whether each member gets a batch that names this dependency, at the latest the next batch. A full table has no room to name it.
+    pub(crate) fn tells_all_members_of(&self, key: FlowKey, upto: u64) -> bool {
+        let Some(source) = self.sources.get(&key) else {
+            return self.sources.len() >= SOURCES_MAX;
+        };
+        let mut members = self.members.active();
+        source.named >= upto && members.all(|(_, member)| member.start <= source.named_in)
     }
 
     /// Computes the dependencies of the next batch from `given`, which says how far each flow has been delivered to this node.
@@ -103,20 +124,25 @@ impl FlowOut {
                 self.sources.clear();
             }
             for &(key, _) in given.iter().take(SOURCES_MAX) {
-                let source = u32::try_from(self.sources.len()).expect("`SOURCES_MAX` fits a u32");
-                self.sources.entry(key).or_insert((source, 0));
+                let index = u32::try_from(self.sources.len()).expect("`SOURCES_MAX` fits a u32");
+                self.sources.entry(key).or_insert(Source {
+                    index,
+                    named: 0,
+                    named_in: 0,
+                });
             }
             self.on_set_changed();
         }
         let all = !self.has_sent_to_current_set();
         let mut deps = Vec::new();
         for (key, upto) in given {
-            if let Some((source, announced)) = self.sources.get_mut(&key)
-                && (all || upto > *announced)
+            if let Some(source) = self.sources.get_mut(&key)
+                && (all || upto > source.named)
             {
-                *announced = upto;
+                source.named = upto;
+                source.named_in = self.next;
                 deps.push(Dep {
-                    source: *source,
+                    source: source.index,
                     upto,
                 });
             }

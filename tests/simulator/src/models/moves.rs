@@ -1,6 +1,6 @@
 //! Programs that speak the client protocol, while their three nodes restart in turn.
 //!
-//! In a *planned* run, no program may notice. In the other runs, the old or the new node crashes at one step of a move:
+//! In a *planned* run, no program may notice. In the other runs, the old or the new node crashes at one step of a move, or the lock's contenders stall in theirs:
 //! a program may then miss messages if it is told, but gets none twice, and a lock never has two owners.
 //! `process.rs` is a client that moves, `programs.rs` has what the clients do, and `model.rs` checks their record.
 
@@ -56,6 +56,8 @@ struct World {
     /// `None` while a node is down.
     gateways: RefCell<[Option<Gateway>; 3]>,
     crash: Cell<Option<Crash>>,
+    /// Whether the contenders for the lock may stall in their moves.
+    has_stalls: bool,
     /// Whether the programs have been told to send no more.
     is_over: Cell<bool>,
     tasks: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>,
@@ -69,12 +71,14 @@ struct Gateway {
 
 pub(super) async fn run(sim: Sim) {
     let is_planned = sim.seed().is_multiple_of(2);
-    let crash = (!is_planned).then(|| Crash::draw(&sim));
+    let has_stalls = sim.seed() % 4 == 3;
+    let crash = (!is_planned && !has_stalls).then(|| Crash::draw(&sim));
     let (tasks, mut spawned) = mpsc::unbounded_channel();
     let world = Rc::new(World {
         history: RefCell::new(History::new(is_planned)),
         gateways: RefCell::default(),
         crash: Cell::new(crash),
+        has_stalls,
         is_over: Cell::new(false),
         tasks,
         sim,

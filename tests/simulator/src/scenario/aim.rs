@@ -34,6 +34,12 @@ pub enum Moment {
     Eviction,
     /// A sender readmits a member.
     Readmission,
+    /// A receipt overtakes a stuck member, or a sender sets a large payload aside.
+    Overtaking,
+    /// A sender gives up messages that cannot become safe, or loses a member.
+    Loss,
+    /// A sender may go on after its window was full.
+    Room,
     /// A sender closes flows.
     FlowsClosed,
     /// A sender is told that a message is stable.
@@ -48,6 +54,16 @@ pub enum Moment {
     RoleDropped,
     /// A holder gets a call.
     Call,
+    /// A holder answers a request.
+    Reply,
+    /// A caller cancels a request.
+    Cancellation,
+    /// A peer stops acknowledging.
+    Silence,
+    /// A node takes up a role.
+    RoleTakenUp,
+    /// A node learns that a sender has passed it over.
+    PassedOver,
     /// A node sees a member join or restart.
     Join,
     /// A node suspects a member.

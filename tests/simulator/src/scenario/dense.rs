@@ -385,7 +385,7 @@ impl Draw {
         for _ in 0..*self.stream.pick(&[0, 2, 4, 6]) {
             let moments: &[Moment] = match focus {
                 Focus::Flows if self.stream.percent(75) => &OF_FLOWS,
-                Focus::Calls if self.stream.percent(50) => &[Moment::Call, Moment::RoleDropped],
+                Focus::Calls if self.stream.percent(50) => &OF_CALLS,
                 _ => &OF_MEMBERS,
             };
             let from_us = self.time_us().min(self.time_us());
@@ -425,7 +425,7 @@ fn add(plan: &mut FaultPlan, at_us: u64, what: Breakage) {
 
 /// When the operations begin; by then the nodes usually know each other.
 const FROM_US: u64 = 1_500_000;
-const OF_FLOWS: [Moment; 10] = [
+const OF_FLOWS: [Moment; 15] = [
     Moment::LateJoiner,
     Moment::Start,
     Moment::Eviction,
@@ -436,11 +436,25 @@ const OF_FLOWS: [Moment; 10] = [
     Moment::Relay,
     Moment::Gap,
     Moment::RoleDropped,
+    Moment::RoleTakenUp,
+    Moment::Overtaking,
+    Moment::Loss,
+    Moment::Room,
+    Moment::Silence,
 ];
-const OF_MEMBERS: [Moment; 5] = [
+const OF_CALLS: [Moment; 6] = [
+    Moment::Call,
+    Moment::Call,
+    Moment::Reply,
+    Moment::Cancellation,
+    Moment::RoleDropped,
+    Moment::Silence,
+];
+const OF_MEMBERS: [Moment; 6] = [
     Moment::Join,
     Moment::Suspicion,
     Moment::Down,
     Moment::Renewal,
     Moment::Leave,
+    Moment::PassedOver,
 ];

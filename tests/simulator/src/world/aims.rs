@@ -104,6 +104,17 @@ impl World<'_> {
             Observation::Gapped { .. } => (Moment::Gap, None),
             Observation::Dropped { .. } => (Moment::RoleDropped, None),
             Observation::Called(called) => (Moment::Call, Some(called.from.origin.node)),
+            Observation::Replies { to, .. } => (Moment::Reply, Some(to.origin.node)),
+            Observation::Cancels { .. } => (Moment::Cancellation, None),
+            Observation::TookUp { .. } => (Moment::RoleTakenUp, None),
+            Observation::Told(Event::Silent(node)) => (Moment::Silence, Some(*node)),
+            Observation::Told(Event::Skipped { node, .. }) => (Moment::Overtaking, Some(*node)),
+            Observation::Told(Event::LargeSetAside { .. }) => (Moment::Overtaking, None),
+            Observation::Told(Event::Unstable { .. } | Event::Lost { .. }) => (Moment::Loss, None),
+            Observation::Told(Event::Writable(_)) => (Moment::Room, None),
+            Observation::Told(Event::PassedOver { origin, .. }) => {
+                (Moment::PassedOver, Some(origin.node))
+            }
             Observation::Renewed { .. } => (Moment::Renewal, None),
             Observation::Told(Event::Evicted { node, .. } | Event::Lags { node, .. }) => {
                 (Moment::Eviction, Some(*node))

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::time::Duration;
 
 use futures_util::future::join;
 use rolecast::internal::watch;
@@ -13,6 +14,9 @@ use super::{GATEWAYS, Step, World};
 use crate::models::gateway::client::Response;
 use crate::models::gateway::connection::{Call, Connection, Transport};
 
+/// Several leases, so that the lock often has its next owner before the move goes on.
+const STALL_MAX: Duration = Duration::from_secs(8);
+
 /// One process of a program.
 pub(super) struct Process {
     pub(super) world: Rc<World>,
@@ -21,6 +25,8 @@ pub(super) struct Process {
     current: RefCell<Rc<Link>>,
     /// Whether its earlier sends may still be on their way from another node.
     is_switching: watch::Sender<bool>,
+    /// Whether it has stopped in the middle of moving a claim, and renews nothing.
+    pub(super) is_stalled: Cell<bool>,
 }
 
 /// A connection to one node.
@@ -104,6 +110,7 @@ impl Process {
             world: Rc::clone(world),
             hello,
             is_switching: watch::Sender::new(false),
+            is_stalled: Cell::new(false),
         });
         world.spawn(Rc::clone(&process).keep_connected());
         process
@@ -206,6 +213,11 @@ impl Process {
                 else {
                     break;
                 };
+                if self.world.has_stalls && query.contains("unique") {
+                    self.is_stalled.set(true);
+                    self.world.pause_up_to(STALL_MAX).await;
+                    self.is_stalled.set(false);
+                }
                 self.world.on_step(Step::Activating, link.place, new.place);
                 tell(&link, News::Activating);
                 let activation = new.call(&step("to", greeting["id"].as_str().unwrap()), &bookmark);

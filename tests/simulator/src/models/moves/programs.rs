@@ -204,7 +204,7 @@ async fn contend(process: Rc<Process>, contender: usize) {
                 .borrow()
                 .at
                 .clone()
-                .filter(|_| !claim.borrow().is_moving)
+                .filter(|_| !claim.borrow().is_moving && !process.is_stalled.get())
             else {
                 continue;
             };

@@ -1,6 +1,7 @@
 //! What a busy run adds: constant work, faults that are aimed at rare moments, and drills that time the electors after the faults.
 
 use rand::RngExt as _;
+use rolecast_quorum::FormerOwner;
 
 use super::clock::Instant;
 use super::{CHANNEL, MS, PATTERN, PER_MILLE, ROLES, SECOND, World, name};

@@ -24,6 +24,7 @@ pub(super) struct Replicas {
     /// The last index that each voter has had from the leader of a term.
     copies: BTreeMap<(GroupId, Term), BTreeMap<Voter, u64>>,
     leases: Vec<Lease>,
+    grants: Vec<Grant>,
 }
 
 /// The most that any elector of a generation has committed.
@@ -120,11 +121,22 @@ impl Replicas {
 
     pub(super) fn on_granted(&mut self, machine: usize, grant: Grant) {
         self.on_released(machine, &grant.role);
+        self.grants.push(grant.clone());
         self.leases.push(Lease {
             machine,
             grant,
             until: 0,
         });
+    }
+
+    /// The latest grants that have ended in every generation, newest first.
+    pub(super) fn ended_grants(&self) -> Vec<Grant> {
+        let has_ended = |grant: &&Grant| {
+            let mut states = self.generations.values().map(|committed| &committed.state);
+            states.all(|state| state.owner(&grant.role) != Some(grant))
+        };
+        let ended = self.grants.iter().rev().filter(has_ended);
+        ended.take(4).cloned().collect()
     }
 
     /// The process on a machine relies until this time on the grants that it `owns`.
