@@ -1,6 +1,7 @@
 //! What a busy run adds: constant work, faults that are aimed at rare moments, and drills that time the electors after the faults.
 
 use rand::RngExt as _;
+use rand::seq::IndexedRandom as _;
 use rolecast_quorum::FormerOwner;
 
 use super::clock::Instant;
@@ -17,7 +18,7 @@ impl World {
             self.go_to(next.min(end))?;
             let machine = self.rng.random_range(self.electors..self.spares);
             let role = ROLES[self.rng.random_range(0..ROLES.len())];
-            match self.rng.random_range(0..12) {
+            match self.rng.random_range(0..13) {
                 0..3 => self.claim(machine, role),
                 3 => self.release(machine, role),
                 4 => {
@@ -25,6 +26,7 @@ impl World {
                     self.claim(machine, role);
                 }
                 choice @ 5..8 => self.set_full(machine, choice == 5),
+                8 => self.adopt_too_late(machine),
                 _ => self.append(machine),
             }
             if self.now >= self.repair_at {
@@ -34,6 +36,20 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Adopts an ownership that has ended, as a client does that stalls during a move. The role's present owner has to keep it.
+    fn adopt_too_late(&mut self, machine: usize) {
+        let Some(grant) = self.replicas.ended_grants().choose(&mut self.rng).cloned() else {
+            return;
+        };
+        let former = FormerOwner {
+            client: grant.client,
+            claim: grant.claim,
+        };
+        self.at_process(machine, |process, now, _| {
+            process.claimant.adopt(now, grant.role, former);
+        });
     }
 
     pub(super) fn set_full(&mut self, machine: usize, is_full: bool) {
