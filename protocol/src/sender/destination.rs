@@ -135,6 +135,12 @@ impl FlowOut {
         }
         let all = !self.has_sent_to_current_set();
         let mut deps = Vec::new();
+        if all {
+            // A source that this batch leaves out may concern a new member later.
+            for source in self.sources.values_mut() {
+                source.named = 0;
+            }
+        }
         for (key, upto) in given {
             if let Some(source) = self.sources.get_mut(&key)
                 && (all || upto > source.named)
