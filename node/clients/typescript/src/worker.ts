@@ -403,7 +403,7 @@ export class Worker implements Drainable {
       if (!isRunning || !this.leavesOverdueHandlers) return;
       cancel = after(HANGS_AFTER_MS, async () => {
         await attempt.awaitEnd();
-        if (!isRunning || !this.#attempts.has(attempt)) return;
+        if (!isRunning) return;
         caller.warn(`a job of ${queue} hangs, so the worker goes on without it`);
         this.#freeSlot(attempt);
       });
@@ -421,7 +421,7 @@ export class Worker implements Drainable {
    * or soon after the timeout of its schedule.
    */
   #withinTimeLimit(attempt: Attempt, handler: Handler): unknown {
-    const { timeLimitMs, caller, queue } = this.#state;
+    const { timeLimitMs } = this.#state;
     const timeoutMs = Number(attempt.job.headers["schedule-timeout-ms"]) || Infinity;
     const limitMs = Math.min(timeLimitMs, timeoutMs + Math.min(timeoutMs, HANGS_AFTER_MS));
     if (limitMs === Infinity) return handler(attempt.job);
@@ -430,12 +430,8 @@ export class Worker implements Drainable {
         const message = `the time limit of ${limitMs} ms was exceeded`;
         attempt.lease.end(message);
         if (!this.leavesOverdueHandlers) return;
-        const isKept = attempt.job.position !== undefined;
-        if (isKept || limitMs < timeLimitMs) {
-          caller.warn(`a job of ${queue} hangs, so the worker goes on without it`);
-        }
         // The keepers hold back the rest of an ordered job's group until its end is reported.
-        if (isKept) this.#freeSlot(attempt);
+        if (attempt.job.position !== undefined) this.#freeSlot(attempt);
         else reject(new DOMException(message, "TimeoutError"));
       });
       (async () => handler(attempt.job))().finally(cancel).then(resolve, reject);

@@ -66,6 +66,18 @@ test("a kept job frees its slot at the time limit, and ends only with its handle
   assert.deepEqual(seen, [[], []]);
 });
 
+test("a kept job that stops at its time limit is not said to hang", async (t) => {
+  const warnings = [];
+  const url = await mockNode(t, simpleNode({ job: { position: 1 } }));
+  const mesh = new Mesh({ url, onWarning: (warning) => warnings.push(warning) });
+  const handler = async ({ signal }) => {
+    await until(() => signal.aborted);
+    mesh.drain();
+  };
+  await mesh.work("jobs", handler, { timeLimit: "300ms" });
+  assert.doesNotMatch(warnings.join(), /hangs/);
+});
+
 test("a job's lease counts from when its heartbeat was sent", async (t) => {
   const skip = skippingClock(t);
   const serve = simpleNode();
