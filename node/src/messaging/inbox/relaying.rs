@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 use super::arrival::Arrival;
 use super::message::{Addressing, Message, Source};
+use super::reader::Reader;
 use super::register::Register;
 use super::{Inbox, InboxItem};
 use crate::error::RegisterError;
@@ -30,6 +31,8 @@ pub struct DeferredAck {
     shared: Arc<Shared>,
     ticket: Option<Ticket>,
     guard: Option<ShutdownGuard>,
+    /// The reader that counts as having read when this is dropped.
+    reader: Option<Arc<Reader>>,
 }
 
 /// A chunk of a large payload, with its acknowledgement unless that has been sent.
@@ -158,6 +161,19 @@ impl Inbox {
         self.reader.exempt();
     }
 
+    /// Notes that an item was taken. What a relay takes has only reached a buffer, which does not show that its program reads.
+    #[inline]
+    pub(super) fn note_taken(&self) {
+        if !self.is_relay() {
+            self.reader.on_read();
+        }
+    }
+
+    #[inline]
+    fn is_relay(&self) -> bool {
+        self.defers_acks && self.reader.is_exempt()
+    }
+
     /// The acknowledgement of the last item and of those before it, if one is due.
     pub(crate) fn take_ack(&mut self) -> Option<DeferredAck> {
         self.deferred.take()
@@ -167,7 +183,9 @@ impl Inbox {
     #[inline]
     pub(super) fn acknowledge(&mut self, ticket: Ticket) {
         if self.defers_acks {
-            self.deferred = Some(DeferredAck::new(&self.shared, ticket));
+            let mut ack = DeferredAck::new(&self.shared, ticket);
+            ack.reader = self.is_relay().then(|| Arc::clone(&self.reader));
+            self.deferred = Some(ack);
         } else {
             self.shared.consume(ticket);
         }
@@ -234,6 +252,7 @@ impl DeferredAck {
             shared: Arc::clone(shared),
             ticket: Some(ticket),
             guard: None,
+            reader: None,
         }
     }
 
@@ -252,6 +271,9 @@ impl Drop for DeferredAck {
     fn drop(&mut self) {
         if let Some(ticket) = self.ticket {
             self.shared.consume(ticket);
+        }
+        if let Some(reader) = &self.reader {
+            reader.on_read();
         }
     }
 }

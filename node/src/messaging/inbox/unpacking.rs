@@ -74,12 +74,12 @@ impl Inbox {
     pub(super) fn next_of_batch(&mut self) -> Option<Message> {
         let current = self.current.as_mut()?;
         let message = current.next();
-        self.reader.on_read();
         if current.messages.len() == 0 {
             let ticket = current.ticket;
             self.current = None;
             self.acknowledge(ticket);
         }
+        self.note_taken();
         message
     }
 
@@ -109,7 +109,7 @@ impl Inbox {
 
     /// Turns an arrival into an item, or into the batch to unpack.
     pub(super) fn open(&mut self, arrival: Arrival) -> Option<InboxItem> {
-        self.reader.on_read();
+        self.note_taken();
         match arrival {
             Arrival::Delivery(Delivery::Messages {
                 origin,
