@@ -118,7 +118,7 @@ pub(crate) struct FlowIn {
     addressees_computed_at: Option<(u32, u64)>,
     /// Set while the origin has evicted this node.
     evicted: Option<EvictedIn>,
-    /// The message after which the origin may have gone on without this node, because this node has said that it is stuck.
+    /// The message after which the origin may have gone on without this node, because it has evicted this node, or this node has said that it is stuck.
     pub(crate) may_miss_after: Option<u64>,
     /// Set if the flow's messages are the chunks of a large payload.
     pub(crate) large: Option<Incoming>,

@@ -447,12 +447,12 @@ impl Engine {
             // This node passes its own request over at once.
             unawaited.remove(&self.cx.me.id);
         }
-        if waiting.is_empty() {
-            return Err(MulticastError::NoHolder);
-        }
         for node in flow.left_out() {
             let holder = holders.iter().find(|holder| holder.node == node);
             waiting.extend(holder.map(|holder| (node, holder.epoch)));
+        }
+        if waiting.is_empty() {
+            return Err(MulticastError::NoHolder);
         }
         let call = self.calls.next_id();
         let batch = Batch::single(payload.bytes, Some(call)).with_headers(payload.headers);

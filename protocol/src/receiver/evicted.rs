@@ -40,6 +40,9 @@ impl FlowIn {
                 lags: lags.is_some(),
             });
             self.know_upto(now, lags.unwrap_or(upto));
+            if lags.is_none() {
+                self.may_miss_after = self.may_miss_after.max(Some(upto));
+            }
         }
     }
 
