@@ -10,12 +10,11 @@ use bytes::Bytes;
 use rolecast_kept::{ConsumerId, KeeperStatus, Order, Query, Reply, Trouble};
 use rolecast_membership::NodeId;
 use tokio::sync::mpsc;
-use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
 use super::thread::{self, Event, Input, Inputs, OpenStore, Packet, send_reply};
 use super::{keeper_channel, keeper_role, live, serving};
-use crate::node::layer::{Core, ShutdownGuard};
+use crate::node::layer::{Core, OwnedTask, ShutdownGuard};
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
 use crate::runtime::future_set::FutureSet;
@@ -61,7 +60,6 @@ pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
             in_flight: FutureSet::new(),
             in_flight_bytes: BTreeMap::new(),
             served: BTreeMap::new(),
-            watches: JoinSet::new(),
             status_query: encode(&Query::Status),
             is_hang_logged: false,
         };
@@ -82,8 +80,7 @@ struct KeeperTask {
     in_flight: FutureSet<SentPacket>,
     in_flight_bytes: BTreeMap<NodeId, usize>,
     /// The task that follows each consumer's workers.
-    served: BTreeMap<ConsumerId, AbortHandle>,
-    watches: JoinSet<Option<()>>,
+    served: BTreeMap<ConsumerId, OwnedTask>,
     status_query: Bytes,
     is_hang_logged: bool,
 }
@@ -106,8 +103,9 @@ impl KeeperTask {
     async fn run(&mut self, stops: impl Future<Output = ()>) -> Option<()> {
         let mut inbox = self.hold().await?;
         // As a future of this task, this would be polled for every packet.
-        let mut changes = JoinSet::new();
-        changes.spawn(next_change(self.channel.holder_changes().ok()?));
+        let (changed, mut changes) = mpsc::channel(1);
+        let holders = self.channel.holder_changes().ok()?;
+        let _follower = self.core.spawn_owned(report_changes(holders, changed));
         self.find_peers().await;
         let mut own_seat = self.core.electors().watch_own_seat();
         // The seat may have changed since the thread was started with it.
@@ -119,8 +117,8 @@ impl KeeperTask {
             tokio::select! {
                 biased;
                 () = &mut stops => return None,
-                Some(changed) = changes.join_next() => {
-                    changes.spawn(next_change(changed.ok()??));
+                change = changes.recv() => {
+                    change?;
                     self.find_peers().await;
                 }
                 _ = own_seat.changed() => self.inputs.send(Input::Seat(*own_seat.borrow_and_update())),
@@ -133,7 +131,6 @@ impl KeeperTask {
                     self.log_hang();
                     items.drain(..).for_each(|item| self.on_item(item));
                 }
-                Some(_) = self.watches.join_next() => {}
             }
         }
     }
@@ -229,11 +226,9 @@ impl KeeperTask {
             Event::Consumer(id, Order::Serve) => {
                 let watch =
                     serving::watch_workers(self.core.clone(), id.clone(), self.inputs.clone());
-                self.served.insert(id, self.watches.spawn(watch));
+                self.served.insert(id, self.core.spawn_owned(watch));
             }
-            Event::Consumer(id, Order::Retire) => {
-                self.served.remove(&id).iter().for_each(AbortHandle::abort);
-            }
+            Event::Consumer(id, Order::Retire) => drop(self.served.remove(&id)),
             Event::Consumer(id, order) => serving::carry_out(&self.core, id, &order),
             Event::Due(role, positions) => live::publish_due(&self.core, role, positions),
             Event::Unclaimed(role) => {
@@ -243,7 +238,6 @@ impl KeeperTask {
                     .spawn(async move { core.request_start(&role, deadline).await });
             }
             Event::Failed => {
-                self.watches.abort_all();
                 self.served.clear();
             }
         }
@@ -289,7 +283,7 @@ impl KeeperTask {
         for peer in self.peers.values_mut() {
             peer.responder = None;
         }
-        self.watches.abort_all();
+        self.served.clear();
         self.inputs.send(Input::Stop);
         let closed = async {
             while let Some(event) = self.events.recv().await {
@@ -339,8 +333,7 @@ async fn stopping(core: Core, shutdown_guard: &mut Option<ShutdownGuard>) {
     }
 }
 
-/// Returns the stream after its next change; `None` if the node is closed.
-async fn next_change(mut holders: HolderChanges) -> Option<HolderChanges> {
-    holders.next().await?;
-    Some(holders)
+/// Signals each change of the holders, until the node is closed.
+async fn report_changes(mut holders: HolderChanges, changed: mpsc::Sender<()>) {
+    while holders.next().await.is_some() && changed.send(()).await.is_ok() {}
 }

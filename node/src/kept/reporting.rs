@@ -11,7 +11,6 @@ use rolecast_kept::{
 };
 use rolecast_membership::RoleName;
 use rolecast_queue::Outcome;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::KeptError;
@@ -19,7 +18,7 @@ use super::client::{self, Attempts};
 use super::pulling;
 use crate::Node;
 use crate::jobs::{INTERRUPTED, Lease, failure_text};
-use crate::node::layer::Core;
+use crate::node::layer::{Core, OwnedTask};
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
 
@@ -83,16 +82,13 @@ impl Reporter {
 
     async fn run_pullers(&self) {
         let Reporter(core) = self;
-        let mut tasks = JoinSet::new();
+        let mut tasks = Vec::new();
         loop {
+            tasks.retain(|task: &OwnedTask| !task.has_ended());
             for puller in core.leases().take_pullers() {
-                tasks.spawn(pulling::run(core.clone(), puller));
+                tasks.push(core.spawn_owned(pulling::run(core.clone(), puller)));
             }
-            tokio::select! {
-                biased;
-                Some(_) = tasks.join_next() => {}
-                () = core.leases().invited.notified() => {}
-            }
+            core.leases().invited.notified().await;
         }
     }
 

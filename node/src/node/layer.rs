@@ -230,6 +230,15 @@ impl Channel {
 }
 
 /// The node, its time and its tasks.
+/// Ends a task of [`Core::spawn_owned`] when it is dropped. A `JoinSet` would start that task outside a simulated node's process.
+pub(crate) struct OwnedTask(oneshot::Sender<()>);
+
+impl OwnedTask {
+    pub(crate) fn has_ended(&self) -> bool {
+        self.0.is_closed()
+    }
+}
+
 impl Core {
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
         Core(Arc::clone(shared))
@@ -323,6 +332,19 @@ impl Core {
     /// Spawns a task, which has to end when the node closes.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.0.spawn(task);
+    }
+
+    /// Spawns a task that outlives its caller's tracing span, and ends when the returned handle is dropped.
+    pub(crate) fn spawn_owned(&self, task: impl Future + Send + 'static) -> OwnedTask {
+        let (handle, dropped) = oneshot::channel();
+        self.spawn_without_span(async move {
+            tokio::select! {
+                biased;
+                _ = dropped => {}
+                _ = task => {}
+            }
+        });
+        OwnedTask(handle)
     }
 
     /// Spawns a task that outlives its caller's tracing span.
