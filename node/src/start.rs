@@ -124,6 +124,8 @@ fn start(builder: NodeBuilder) -> Pin<Box<dyn Future<Output = Result<Node, Start
 /// A step that can be refused has its counterpart in [`check`], except for the lock, which the running incarnation holds.
 async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, StartError> {
     let elector = elector_seat(&builder)?;
+    #[cfg(feature = "simulation")]
+    builder.add_simulated_seeds();
     let is_seedless = builder.seeds.is_empty() && builder.daemon_socket.is_none();
     let mut surroundings = std::mem::take(&mut builder.surroundings);
     builder.limits = builder.limits.workable();

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -35,6 +36,23 @@ pub(crate) struct Fault {
     until: Duration,
 }
 
+/// What the faults of one call have in common. One kind of fault can hide the bugs that another would reveal (swarm testing: Groce and others, ISSTA 2012).
+struct Style {
+    families: Vec<Family>,
+    /// Whether each fault waits for the end of the last one, so that the program has recovered and has something to lose.
+    is_serial: bool,
+    /// The longest pause before the next fault.
+    gap_ms_max: u64,
+    length_ms: RangeInclusive<u64>,
+}
+
+#[derive(Clone, Copy)]
+enum Family {
+    Network,
+    Crash,
+    Pause,
+}
+
 #[derive(Clone, Debug)]
 enum Kind {
     Partition(Vec<usize>, Vec<usize>),
@@ -46,7 +64,8 @@ enum Kind {
 impl Sim {
     /// Injects random partitions, crashes and pauses for this long, and then heals everything.
     ///
-    /// Only the processes at `places` crash and pause, and several may be down at once. Partitions divide all places.
+    /// Only the processes at `places` crash and pause. Partitions divide all places.
+    /// The seed decides which of these kinds occur, and whether faults overlap.
     /// After a crash, `restart` is called with the place, and has to start its program again.
     ///
     /// If the test fails, [`check()`](crate::check()) leaves out as many faults as it can, and prints the others.
@@ -131,10 +150,12 @@ impl Faults {
         let mut stream = Stream::new(sim.seed(), Purpose::Faults, record.calls);
         let mut plan: Vec<Fault> = Vec::new();
         let mut from = sim.now();
-        // Some runs have a storm of faults, and others leave time to recover.
-        let gap_ms_max = *stream.pick(&GAPS_MS_MAX);
+        let style = Style::draw(&mut stream, sim.places(), victims.len());
         loop {
-            from += Duration::from_millis(stream.between(1, gap_ms_max));
+            if let Some(last) = plan.last().filter(|_| style.is_serial) {
+                from = from.max(last.until);
+            }
+            from += Duration::from_millis(stream.between(1, style.gap_ms_max));
             if from >= end {
                 break;
             }
@@ -143,16 +164,17 @@ impl Faults {
                 lasting.any(|fault| fault.kind.victim() == Some(place))
             };
             let up: Vec<usize> = victims.iter().copied().filter(|&p| !is_down(p)).collect();
-            let Some(kind) = Kind::draw(&mut stream, sim.places(), &up) else {
+            let family = *stream.pick(&style.families);
+            let Some(kind) = Kind::draw(&mut stream, family, sim.places(), &up) else {
                 continue;
             };
-            let length = Duration::from_millis(stream.magnitude(LENGTH_MS_MIN, LENGTH_MS_MAX));
+            let length_ms = stream.magnitude(*style.length_ms.start(), *style.length_ms.end());
             record.drawn += 1;
             plan.push(Fault {
                 number: record.drawn,
                 kind,
                 from,
-                until: end.min(from + length),
+                until: end.min(from + Duration::from_millis(length_ms)),
             });
         }
         if let Some(only) = &self.only {
@@ -166,24 +188,42 @@ impl Faults {
     }
 }
 
+impl Style {
+    fn draw(stream: &mut Stream, places: usize, victims: usize) -> Self {
+        let mut families = vec![Family::Network, Family::Crash, Family::Pause];
+        stream.shuffle(&mut families);
+        families.sort_by_key(|family| match family {
+            Family::Network => places < 2,
+            Family::Crash | Family::Pause => victims == 0,
+        });
+        families.truncate(*stream.pick(&[1, 2, 3]));
+        Style {
+            families,
+            is_serial: stream.percent(60),
+            gap_ms_max: *stream.pick(&GAPS_MS_MAX),
+            length_ms: stream.pick(&LENGTHS_MS).clone(),
+        }
+    }
+}
+
 impl Kind {
     /// `None` if the kind that was drawn needs more places, or more processes that are up.
-    fn draw(stream: &mut Stream, places: usize, up: &[usize]) -> Option<Self> {
+    fn draw(stream: &mut Stream, family: Family, places: usize, up: &[usize]) -> Option<Self> {
         let mut one: Vec<usize> = (0..places).collect();
         stream.shuffle(&mut one);
-        match stream.index(7) {
-            0 | 1 if places > 1 => {
+        match family {
+            Family::Network if places > 1 && stream.percent(70) => {
                 let mut other = one.split_off(1 + stream.index(places - 1));
                 one.sort_unstable();
                 other.sort_unstable();
                 Some(Kind::Partition(one, other))
             }
-            2 if places > 1 => Some(Kind::Cut {
+            Family::Network if places > 1 => Some(Kind::Cut {
                 from: one[0],
                 to: one[1],
             }),
-            3 | 4 if !up.is_empty() => Some(Kind::Crash(*stream.pick(up))),
-            5 | 6 if !up.is_empty() => Some(Kind::Pause(*stream.pick(up))),
+            Family::Crash if !up.is_empty() => Some(Kind::Crash(*stream.pick(up))),
+            Family::Pause if !up.is_empty() => Some(Kind::Pause(*stream.pick(up))),
             _ => None,
         }
     }
@@ -236,8 +276,6 @@ pub(crate) fn shrink(
     faults
 }
 
-/// The longest time from the start of one fault to the start of the next.
-const GAPS_MS_MAX: [u64; 3] = [2_000, 5_000, 15_000];
-/// A fault lasts from less than some round trips to long enough that a node is declared down.
-const LENGTH_MS_MIN: u64 = 128;
-const LENGTH_MS_MAX: u64 = 32_767;
+const GAPS_MS_MAX: [u64; 2] = [2_000, 8_000];
+/// In some runs a fault lasts from a few round trips to half a minute. In the others it outlasts a lease, and often the detection of a failure.
+const LENGTHS_MS: [RangeInclusive<u64>; 2] = [128..=32_767, 4_096..=16_383];

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::io::{self, Write};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -50,12 +51,23 @@ impl Write for Lines {
 
 /// Empty outside a run.
 fn prefix() -> String {
-    let Some(started) = STARTED.get() else {
+    let Some(elapsed) = elapsed() else {
         return String::new();
     };
-    let place = PLACE.get().map(|place| format!("place {place}"));
+    let place = place().map(|place| format!("place {place}"));
     let place = place.unwrap_or_else(|| "test".to_owned());
-    format!("{:9.3}s {place:<8} ", started.elapsed().as_secs_f64())
+    format!("{:9.3}s {place:<8} ", elapsed.as_secs_f64())
+}
+
+/// The virtual time of the run on this thread, to the microsecond.
+pub(crate) fn elapsed() -> Option<Duration> {
+    let micros = STARTED.get()?.elapsed().as_micros();
+    Some(Duration::from_micros(micros as u64))
+}
+
+/// The place whose task runs on this thread.
+pub(crate) fn place() -> Option<usize> {
+    PLACE.get()
 }
 
 /// Runs a closure when it is dropped, also by a panic.

@@ -3,14 +3,57 @@
 use std::any::Any;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::cell::{Cell, RefCell};
-use std::panic;
+use std::panic::{self, Location};
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::log;
 
 thread_local! {
     /// The panics on this thread since a listener started.
-    static HEARD: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
+    static HEARD: RefCell<Option<Vec<Failure>>> = const { RefCell::new(None) };
     /// Whether the hook saw the test panic that checks that it is installed.
     static CALLED: Cell<bool> = const { Cell::new(false) };
+    /// The line to which the next panic is attributed, instead of its own.
+    static BLAMED: Cell<Option<&'static Location<'static>>> = const { Cell::new(None) };
+}
+
+/// Why a run has failed.
+#[derive(Clone, Debug)]
+pub(crate) struct Failure {
+    pub(crate) text: String,
+    /// What two runs have in common that fail in the same way, such as the line of a panic.
+    pub(crate) kind: String,
+    /// The virtual time of a panic.
+    pub(crate) at: Option<Duration>,
+}
+
+impl Failure {
+    /// A failure that has no line, and whose text is all that tells it from others.
+    pub(crate) fn new(text: impl Into<String>) -> Self {
+        let text = text.into();
+        Failure {
+            kind: text.clone(),
+            text,
+            at: None,
+        }
+    }
+
+    fn of_panic(info: &panic::PanicHookInfo<'_>) -> Self {
+        let location = BLAMED.take().or(info.location());
+        let line = location.map_or_else(String::new, |at| format!("{}:{}", at.file(), at.line()));
+        let place = log::place().map_or_else(String::new, |place| format!(" at place {place}"));
+        Failure {
+            text: format!("{} ({line}){place}", said(info.payload())),
+            kind: line,
+            at: log::elapsed(),
+        }
+    }
+}
+
+/// Attributes the next panic to the caller of an async function, which `#[track_caller]` cannot do.
+pub(crate) fn blame(caller: &'static Location<'static>) {
+    BLAMED.set(Some(caller));
 }
 
 /// The payload of the test panic.
@@ -34,11 +77,7 @@ impl Listening {
                     CALLED.set(true);
                     return;
                 }
-                let said = said(info.payload());
-                let place = info
-                    .location()
-                    .map(|at| format!(" ({}:{})", at.file(), at.line()));
-                let heard = format!("{said}{}", place.unwrap_or_default());
+                let heard = Failure::of_panic(info);
                 let listening = HEARD
                     .with_borrow_mut(|list| list.as_mut().map(|list| list.push(heard)).is_some());
                 // With a backtrace, the line alone is not what was asked for.
@@ -55,15 +94,18 @@ impl Listening {
 
     /// The first panic since it listens, if there was one.
     pub fn first(&self) -> Option<String> {
-        HEARD.with_borrow(|list| list.as_ref()?.first().cloned())
+        first_panic().map(|panic| panic.text)
     }
 
     /// What is wrong with the panics of a run that has ended, if anything is.
-    pub(crate) fn failure(&self) -> Option<String> {
+    pub(crate) fn failure(&self) -> Option<Failure> {
         let deaf = || "the program has set a panic hook, so that panics in tasks go unheard: set it before the test, or call the former one too";
-        self.first()
-            .or_else(|| (!are_heard()).then(|| deaf().to_owned()))
+        first_panic().or_else(|| (!are_heard()).then(|| Failure::new(deaf())))
     }
+}
+
+fn first_panic() -> Option<Failure> {
+    HEARD.with_borrow(|list| list.as_ref()?.first().cloned())
 }
 
 /// Extracts the message from a panic's payload.

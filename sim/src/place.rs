@@ -150,6 +150,7 @@ impl Start {
                 runtime: Arc::new(self.process.clone()),
             },
             key: Box::new(move |_| key.clone()),
+            seeds: Vec::new(),
             epoch: self.epoch,
             seed: self.seed,
             clock: Some(Arc::new(self.process.clone())),

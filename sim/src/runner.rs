@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use crate::chaos::{Fault, Faults, shrink};
-use crate::panics::{Listening, said};
+use crate::panics::{Failure, Listening, said};
 use crate::runtime::{Programs, Scheduler};
 use crate::{Sim, log};
 
@@ -210,15 +210,16 @@ fn examine(
 ) -> String {
     // A repetition may take another course, and never end.
     let failure = failed.failure.as_deref().unwrap_or_default();
+    let kind = failed.kind.clone();
     eprintln!("seed {seed} failed, and runs once more: {failure}");
     let _muted = log::mute();
     let again = run(only.clone());
-    let repeats = again.ended == failed.ended && again.failure.is_some();
+    let repeats = again.ended == failed.ended && again.kind == kind;
     let count = failed.faults.len();
     if repeats && count > 0 && only.is_none() {
         let needed = shrink(failed.faults.clone(), |faults| {
-            let fewer = Some(run(Some(faults))).filter(|run| run.failure.is_some())?;
-            failed = fewer;
+            // With fewer faults, a test may fail for another reason, such as that nothing has happened.
+            failed = Some(run(Some(faults))).filter(|fewer| fewer.kind == kind)?;
             Some(failed.faults.clone())
         });
         only = Some(needed.iter().map(|fault| fault.number).collect());
@@ -298,11 +299,12 @@ impl Check {
         };
         // The test fails even if another panic hook has replaced ours, or the panic is resumed.
         let verdict = catch_unwind(AssertUnwindSafe(run));
-        let verdict = verdict.unwrap_or_else(|panic| Err(said(panic.as_ref())));
+        let verdict = verdict.unwrap_or_else(|panic| Err(Failure::new(said(panic.as_ref()))));
         // What panicked first is what matters; what it led to may have panicked too.
         let failure = listening.failure().or(verdict.err());
-        let at = ended.at;
-        let failure = failure.map(|what| {
+        let kind = failure.as_ref().map(|failure| failure.kind.clone());
+        let failure = failure.map(|Failure { text: what, at, .. }| {
+            let at = at.unwrap_or(ended.at);
             if at.is_zero() {
                 what
             } else {
@@ -320,6 +322,7 @@ impl Check {
         Run {
             ended,
             failure,
+            kind,
             faults: faults.begun(),
         }
     }
@@ -330,6 +333,8 @@ pub(crate) struct Run {
     ended: Extent,
     /// What failed, if anything did.
     pub(crate) failure: Option<String>,
+    /// See [`Failure::kind`].
+    kind: Option<String>,
     /// The random faults that had begun.
     faults: Vec<Fault>,
 }
@@ -368,7 +373,7 @@ async fn to_its_end<Ending>(
     test: Ending,
     within: Duration,
     listening: &Listening,
-) -> Result<(), String>
+) -> Result<(), Failure>
 where
     Ending: Future<Output: Verdict>,
 {
@@ -379,10 +384,13 @@ where
     };
     tokio::select! {
         biased;
-        ended = test => ended.failure().map_or(Ok(()), Err),
+        ended = test => ended.failure().map_or(Ok(()), |text| {
+            // The details of an error vary with the faults.
+            Err(Failure { text, ..Failure::new("an error") })
+        }),
         () = panicked => Ok(()),
         () = tokio::time::sleep(within) => {
-            Err("the test has not ended".to_owned())
+            Err(Failure::new("the test has not ended"))
         }
     }
 }
@@ -518,9 +526,10 @@ const NOT_REPEATED: &str = "this failure does not repeat: a second run of the se
 const PASSED: &str =
     "passes. If it has failed with the same code, the test depends on more than its seed";
 const UNSEEDED_TOKIO: &str = "`tokio::select!` without `biased;`, or `tokio::sync::watch`: build with `--cfg tokio_unstable`, so that the simulator can seed tokio";
-const OTHER_CAUSES: [&str; 4] = [
+const OTHER_CAUSES: [&str; 5] = [
     "iterating over a `HashMap` or a `HashSet`",
     "`std::time::Instant`, `SystemTime`, or random numbers and ids that do not come from the seed",
+    "comparing `Instant`s of different processes, instead of times from `sim.now()`",
     "threads, `spawn_blocking`, files or real sockets",
     "state that outlives a run, such as a `static`",
 ];

@@ -1,7 +1,8 @@
 //! The tokio runtimes of a simulation, which take turns on one thread and keep the same virtual time.
 //!
 //! The *main* runtime has the test's tasks, the network, and the tasks of all nodes.
-//! A process that runs a program has a further runtime, because that is the only way to own what `tokio::spawn` starts: a paused process gets no turn, and a crash drops its runtime.
+//! A process that runs a program has a further runtime, because that is the only way to own what `tokio::spawn` starts: a paused or dead process gets no turn.
+//! The runtime of a dead process is dropped only when the run ends, because a crash runs no destructors.
 //!
 //! Tokio does not tell when a runtime's next timer is due.
 //! So while there are several runtimes, time moves on in steps of one millisecond, which is the resolution of tokio's timers.
@@ -26,8 +27,9 @@ pub fn runtime() -> Runtime {
 
 /// Gives the runtimes of one run their turns.
 pub(crate) struct Scheduler {
-    // Dropping a program's tasks may use the main runtime, so this field comes first.
+    // Dropping a program's tasks may use the main runtime, so these two fields come first.
     running: Vec<Program>,
+    dead: Vec<Program>,
     programs: Option<Programs>,
     main: Runtime,
     /// Notified when all tasks of the main runtime wait, if it has to take turns.
@@ -82,6 +84,7 @@ impl Scheduler {
         }
         Scheduler {
             running: Vec::new(),
+            dead: Vec::new(),
             programs,
             main,
             idle,
@@ -120,11 +123,13 @@ impl Scheduler {
     fn run_programs(&mut self, now: Instant) -> bool {
         let programs = self.programs.as_ref().expect("only programs take turns");
         self.running.append(&mut programs.added());
-        let count = self.running.len();
-        self.running.retain(|program| !program.process.is_dead());
+        let dead = self
+            .running
+            .extract_if(.., |program| program.process.is_dead());
+        self.dead.extend(dead);
         let exist = !self.running.is_empty() || !programs.added().is_empty();
         programs.0.exist.store(exist, Ordering::Relaxed);
-        let mut has_run = self.running.len() < count;
+        let mut has_run = false;
         for program in &mut self.running {
             if program.needs_turn(now) {
                 program.take_turn(now);

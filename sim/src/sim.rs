@@ -21,6 +21,7 @@ use tokio::runtime::Handle;
 use crate::chaos::Faults;
 use crate::network::rule::{Dice, Effect, Harm, Rule, RuleId};
 use crate::network::{Edge, Network, Shape, Slot, address};
+use crate::panics;
 use crate::place::{NodePlace, seeded_bytes};
 use crate::process::Process;
 use crate::random::{Purpose, Stream, derive};
@@ -164,22 +165,23 @@ impl Sim {
     /// Waits until `holds` says yes, which it is asked every 50 ms.
     ///
     /// # Panics
-    /// If it has not said so within this time: the test fails.
+    /// If it has not said so within this time, even if it is still working on its answer: the test fails.
     #[track_caller]
     pub fn until(
         &self,
         within: Duration,
         mut holds: impl AsyncFnMut() -> bool,
     ) -> impl Future<Output = ()> {
-        let place = std::panic::Location::caller();
-        async move {
-            let give_up = self.now() + within;
+        let caller = std::panic::Location::caller();
+        let wait = async move {
             while !holds().await {
-                assert!(
-                    self.now() < give_up,
-                    "what {place} waits for did not come within {within:?}"
-                );
                 self.sleep(ASKED_EVERY).await;
+            }
+        };
+        async move {
+            if tokio::time::timeout(within, wait).await.is_err() {
+                panics::blame(caller);
+                panic!("the condition did not hold within {within:?}");
             }
         }
     }
@@ -223,6 +225,7 @@ impl Sim {
     /// Describes a node at the next place: with the mesh's secret, an address, and all other places as seeds.
     ///
     /// Whatever else the program says about its nodes may be added before [`NodeBuilder::start`].
+    /// If it names a seed by its [host name](Sim::add_host_name), the node has only the program's seeds.
     /// A [store](NodeBuilder::store) and a [state directory](NodeBuilder::state_dir) lie on the place's simulated disk, where the next process at that place finds them.
     /// One of several [electors](NodeBuilder::elector) gets a state directory there even if you name none.
     pub fn builder(&self) -> NodeBuilder {
@@ -311,7 +314,7 @@ impl Sim {
 
     /// Kills the process at this place without a word: its node, and [all its tasks](Sim::spawn).
     ///
-    /// Other tasks that use the node see it closed.
+    /// As after `kill -9`, the destructors in those tasks do not run, until the test has ended. Other tasks that use the node see it closed.
     ///
     /// # Panics
     /// If nothing was ever started at this place.
@@ -487,7 +490,8 @@ impl Sim {
         }
         let next = machine.next(self.0.seed, slot(place), &self.0.network);
         let known = state.places.iter().take_while(|_| !state.omits_seeds);
-        let seeds: Vec<SocketAddr> = known.filter_map(|spot| spot.addr).collect();
+        let seeds = known.filter_map(|spot| spot.addr);
+        let seeds = seeds.filter(|seed| *seed != next.addr).collect();
         let spot = &mut state.places[place];
         spot.addr = Some(next.addr);
         spot.process = Some(next.process.clone());
@@ -495,6 +499,7 @@ impl Sim {
         spot.runs = Arc::default();
         let witness = Box::new(Running(Arc::clone(&spot.runs), Arc::clone(&spot.entries)));
         let mut environment = next.environment(&self.0.network, Some(witness));
+        environment.seeds = seeds;
         if !keeps_keys {
             let directories = Arc::clone(&spot.directories);
             let fresh = next.key.clone();
@@ -504,7 +509,6 @@ impl Sim {
         Node::builder()
             .secret(&self.0.secret)
             .listen(next.addr)
-            .seeds(seeds.into_iter().filter(|seed| *seed != next.addr))
             .resolver(move |name| resolve(&lock(&hosts), name))
             .disk(self.0.disk.of_machine(place))
             .environment(environment)

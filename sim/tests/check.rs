@@ -24,6 +24,25 @@ fn a_failure_says_where_and_why() {
     assert!(waits.contains("tests/check.rs:"), "{waits}");
     assert!(waits.contains("ROLECAST_SIM_SEED=0"), "{waits}");
 
+    let hangs = failure(|sim| async move {
+        let is_late = async || {
+            sim.sleep(secs(100)).await;
+            true
+        };
+        sim.until(secs(5), is_late).await;
+    });
+    assert!(hangs.contains("after 5s of virtual time"), "{hangs}");
+
+    let placed = failure(|sim| async move {
+        let _nodes = [sim.builder(), sim.builder()];
+        sim.spawn(1, async {
+            tokio::time::sleep(millis(1_185)).await;
+            panic!("here");
+        });
+        sim.sleep(secs(5)).await;
+    });
+    assert!(placed.contains("at place 1, after 1.185s"), "{placed}");
+
     let strays = failure(|_| async {
         static RUNS: AtomicU32 = AtomicU32::new(0);
         assert!(RUNS.fetch_add(1, Ordering::Relaxed) > 0, "the first run");

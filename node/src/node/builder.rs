@@ -338,6 +338,18 @@ impl NodeBuilder {
         self
     }
 
+    /// Adds the seeds of a simulated environment, unless the program relies on host names.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn add_simulated_seeds(&mut self) {
+        let is_address = |seed: &String| seed.parse::<std::net::SocketAddr>().is_ok();
+        if let Some(environment) = &self.surroundings.simulated
+            && self.seeds.iter().all(is_address)
+        {
+            let seeds = environment.seeds.iter().map(ToString::to_string);
+            self.seeds.splice(..0, seeds);
+        }
+    }
+
     /// Looks up each `HOST:PORT` with this function instead of the system's resolver: for simulators and tests.
     #[cfg(feature = "simulation")]
     pub(crate) fn resolver(

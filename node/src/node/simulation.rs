@@ -43,6 +43,8 @@ pub struct Environment {
     pub socket: Socket,
     /// Provides the node's key, if it trusts a mesh secret.
     pub key: KeySource,
+    /// Further seeds, unless the program names one by its host name.
+    pub seeds: Vec<std::net::SocketAddr>,
     /// The epoch in which it starts.
     pub epoch: Epoch,
     /// The seed of all its random numbers, except those of TLS, which affect neither the length nor the time of a packet.

@@ -1,5 +1,7 @@
 //! Random faults, and what a test that fails under them prints.
 
+use std::cell::Cell;
+use std::panic::catch_unwind;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
@@ -25,7 +27,10 @@ async fn survives_one_restart(sim: Sim) {
     (0..3).for_each(start);
     sim.sleep(millis(1_500)).await;
     tracing::warn!("the faults begin");
-    sim.chaos(0..3, secs(100), start).await;
+    // Each call draws its own kinds of fault.
+    for _ in 0..8 {
+        sim.chaos(0..3, secs(20), start).await;
+    }
 }
 
 #[test]
@@ -66,6 +71,61 @@ fn a_failure_prints_the_fewest_faults_and_replays_them() {
     let again = run(&[("ROLECAST_SIM_SEED", "0"), ("ROLECAST_SIM_FAULTS", numbers)]);
     assert_eq!(faults(&again), faults(&first), "{again}");
     assert_eq!(again.matches("start 2").count(), 1, "{again}");
+}
+
+/// The report of a check that has to fail.
+fn report_of(check: fn()) -> String {
+    let panic = catch_unwind(check).expect_err("the test fails");
+    *panic.downcast::<String>().unwrap()
+}
+
+#[test]
+fn fewer_faults_count_only_if_the_test_fails_in_the_same_way() {
+    let report = report_of(|| {
+        Check::new().seeds(0..1).run(|sim| async move {
+            let starts = Cell::new(0);
+            let start = |place| {
+                starts.set(starts.get() + 1);
+                drop(sim.builder_at(place));
+            };
+            (0..2).for_each(start);
+            for _ in 0..8 {
+                sim.chaos(0..2, secs(30), start).await;
+            }
+            assert!(starts.get() < 4, "a second restart");
+            assert!(starts.get() > 2, "no restart was tested");
+        });
+    });
+    assert!(report.starts_with("a second restart"), "{report}");
+}
+
+#[test]
+fn the_usual_seeds_find_a_leader_that_ignores_its_fence() {
+    async fn lead(builder: NodeBuilder, last_fence: Arc<Mutex<u64>>) {
+        let node = builder.start().await.unwrap();
+        loop {
+            let guard = node.lock("leader").await.unwrap();
+            while guard.is_owner() {
+                tokio::time::sleep(millis(200)).await;
+                let before = std::mem::replace(&mut *last_fence.lock().unwrap(), guard.fence());
+                assert!(before <= guard.fence(), "a stale write");
+            }
+        }
+    }
+    let report = report_of(|| {
+        Check::new().seeds(0..8).run(|sim| async move {
+            let last_fence = Arc::default();
+            let start = |place: usize| {
+                let builder = sim.builder_at(place).elector(place as u8 + 1, 3);
+                sim.spawn(place, lead(builder, Arc::clone(&last_fence)));
+            };
+            (0..3).for_each(start);
+            sim.sleep(secs(5)).await;
+            sim.chaos(0..3, secs(40), start).await;
+        });
+    });
+    assert!(report.starts_with("a stale write"), "{report}");
+    assert!(report.contains("pause of place"), "{report}");
 }
 
 #[test]

@@ -43,10 +43,37 @@ fn spawned_tasks_pause_and_crash_with_their_process() {
         assert!(matches!(in_a_second().await, [10, 10 | 11, 10]));
         sim.crash(1);
         assert_eq!(in_a_second().await, [10, 0, 10]);
-        assert_eq!(Arc::strong_count(&counts[1]), 1, "its tasks are dropped");
         let _successor = sim.restart(1).await;
         assert_eq!(in_a_second().await, [10, 0, 10]);
     });
+}
+
+#[test]
+fn a_crash_runs_no_destructor() {
+    /// Writes when it is dropped, as a `BufWriter` does.
+    struct Buffer(Arc<AtomicU32>);
+    impl Drop for Buffer {
+        fn drop(&mut self) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+    let writes = Arc::new(AtomicU32::new(0));
+    Check::new().seeds(0..1).run(|sim| {
+        let writes = Arc::clone(&writes);
+        async move {
+            let _nodes = sim.start(1).await;
+            let buffer = Buffer(Arc::clone(&writes));
+            sim.spawn(0, async move {
+                let _buffer = buffer;
+                std::future::pending::<()>().await;
+            });
+            sim.sleep(secs(1)).await;
+            let _successor = sim.restart(0).await;
+            sim.sleep(secs(1)).await;
+            assert_eq!(writes.load(Ordering::Relaxed), 0);
+        }
+    });
+    assert_eq!(Arc::strong_count(&writes), 1, "the run leaks nothing");
 }
 
 #[test]
@@ -139,14 +166,14 @@ fn each_machine_has_its_own_wall_clock() {
 #[test]
 fn a_seed_can_be_a_host_name() {
     Check::new().seeds(0..4).run(|sim| async move {
-        sim.omit_seeds();
-        let early = sim.builder().seeds(["Mesh.example:9000"]).start().await;
-        let early = early.unwrap();
-        let late = sim.builder().start().await.unwrap();
+        let first = sim.builder().start().await.unwrap();
+        let second = sim.builder().seeds(["Mesh.example:9000"]).start().await;
+        let second = second.unwrap();
         sim.sleep(secs(20)).await;
-        assert_eq!(early.unknown_seeds(), ["Mesh.example:9000"]);
-        sim.add_host_name(1, "mesh.example");
-        sim.meet([&early, &late]).await;
+        assert_eq!(second.unknown_seeds(), ["Mesh.example:9000"]);
+        assert_eq!(second.members().await.len(), 1, "it has no other seed");
+        sim.add_host_name(0, "mesh.example");
+        sim.meet([&first, &second]).await;
     });
 }
 
