@@ -154,6 +154,11 @@ impl ReferenceModel {
         }
     }
 
+    /// Says that a request is idempotent, so that several holders may run it.
+    pub(crate) fn allow_copies(&mut self, process: ProcessId, call: CallId) {
+        self.calls.allow_copies(process, call);
+    }
+
     /// No period is steady before this time, for a reason that the scenario's plan does not show.
     pub(crate) fn unsettle_until(&mut self, until: Time) {
         if let Some(steady) = &mut self.steady {

@@ -31,6 +31,8 @@ pub mod keepers;
 #[cfg(feature = "models")]
 mod lan;
 #[cfg(feature = "models")]
+mod leaders;
+#[cfg(feature = "models")]
 mod moves;
 #[cfg(feature = "models")]
 #[doc(hidden)]
@@ -42,10 +44,14 @@ mod pure;
 #[cfg(feature = "models")]
 mod receipts;
 #[cfg(feature = "models")]
+mod receivers;
+#[cfg(feature = "models")]
 mod runner;
 #[cfg(feature = "models")]
 #[doc(hidden)]
 pub mod store;
+#[cfg(feature = "models")]
+mod views;
 #[cfg(feature = "models")]
 #[doc(hidden)]
 pub mod voters;
@@ -74,6 +80,11 @@ pub enum Model {
     Disruption,
     Moves,
     Fairness,
+    Receivers,
+    ManyNames,
+    Ordered,
+    Views,
+    Leaders,
 }
 
 /// One run of a model. Its replay line encodes these two fields.
@@ -101,7 +112,7 @@ pub fn ensure_built() -> Result<(), NotBuilt> {
 
 impl Model {
     /// Every model, in the order in which the command lists and sweeps them.
-    pub const ALL: [Model; 15] = [
+    pub const ALL: [Model; 20] = [
         Model::Programs,
         Model::Uploads,
         Model::Gateway,
@@ -117,6 +128,11 @@ impl Model {
         Model::Disruption,
         Model::Moves,
         Model::Fairness,
+        Model::Receivers,
+        Model::ManyNames,
+        Model::Ordered,
+        Model::Views,
+        Model::Leaders,
     ];
 
     /// Finds a model by its [name](Model::name).
@@ -144,6 +160,11 @@ impl Model {
             Model::Disruption => "disruption",
             Model::Moves => "moves",
             Model::Fairness => "fairness",
+            Model::Receivers => "receivers",
+            Model::ManyNames => "many-names",
+            Model::Ordered => "ordered",
+            Model::Views => "views",
+            Model::Leaders => "leaders",
         }
     }
 
@@ -172,6 +193,17 @@ impl Model {
             Model::Disruption => "Restarts go unnoticed, and a failure delays no bystander.",
             Model::Moves => "Clients move from node to node, while these restart or crash.",
             Model::Fairness => "Workers give jobs back, which keep their places in a backlog.",
+            Model::Receivers => "Receivers are slow, stall or get stuck, under each policy.",
+            Model::ManyNames => {
+                "Pattern subscribers stall with unread messages in thousands of roles."
+            }
+            Model::Ordered => "Receivers of messages in total order are slow, stall or get stuck.",
+            Model::Views => {
+                "Nodes change and fail, and every view and every address has to be true."
+            }
+            Model::Leaders => {
+                "Candidates serve a unique role, and readers join a ledger in total order."
+            }
         }
     }
 

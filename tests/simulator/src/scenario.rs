@@ -17,15 +17,20 @@ pub mod words;
 pub mod workload;
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use rolecast_membership::{Profile, Time};
 use rolecast_protocol::Limits;
+use rolecast_sim::internal::address;
 use serde::{Deserialize, Serialize};
 
 use crate::scenario::plan::{Breakage, Edge, FOREVER_US, FaultPlan, Slot};
 use crate::scenario::workload::Workload;
 use crate::search::exhaust::{LINKS_FAMILY, joins_all};
+
+/// How many ports a place has on a machine that it shares.
+const PORTS_PER_PLACE: u16 = 1_000;
 
 pub use family::{FAMILIES, Family};
 pub use valid::{Impossible, NODES_MAX};
@@ -49,6 +54,9 @@ pub struct Scenario {
     /// The places of attached processes, each with the place of its daemon.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attached: Vec<(Slot, Slot)>,
+    /// How many of the first places share one machine, if any do. Whole nodes ignore this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub crowd: Option<Slot>,
     /// Whether the nodes follow the rules of a large mesh, however few they are.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub counts_as_large: bool,
@@ -112,6 +120,15 @@ pub struct NetworkShape {
 }
 
 impl Scenario {
+    /// The address of an engine at a place that has changed its address so many times.
+    pub(crate) fn address(&self, slot: Slot, generation: u16) -> SocketAddr {
+        if self.crowd.is_some_and(|crowd| slot < crowd) {
+            address(0, PORTS_PER_PLACE * slot + generation)
+        } else {
+            address(slot, generation)
+        }
+    }
+
     /// When the first process at this place starts, unless a fault of the plan says when.
     #[must_use]
     pub fn start(&self, place: Slot) -> Option<Time> {

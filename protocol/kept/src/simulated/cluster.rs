@@ -35,8 +35,8 @@ pub struct Cluster {
     pub looks_max: usize,
     /// The times for tickets in the last reply that had any.
     pub ticket_times: Vec<Option<u64>>,
-    /// The positions of the delayed messages that the leaders have reported as due.
-    pub due: Vec<u64>,
+    /// The roles and positions of the delayed messages that the leaders have reported as due.
+    pub due: Vec<(RoleName, u64)>,
     /// The node from which the next queries come.
     pub client: NodeId,
     /// The rights with which keepers handle queries.
@@ -458,8 +458,9 @@ impl Cluster {
                     Event::Order(node, consumer, order)
                 }
                 Output::Expired(expiry) => Event::Expired(expiry),
-                Output::Due(_, positions) => {
-                    self.due.extend(positions);
+                Output::Due(role, positions) => {
+                    let due = positions.into_iter().map(|at| (role.clone(), at));
+                    self.due.extend(due);
                     continue;
                 }
                 Output::Unclaimed(_) | Output::Skipped(..) => continue,

@@ -14,6 +14,10 @@ fn delayed(delay_ms: u64, kind: Kind) -> Message {
     Message::new(&properties, b"later")
 }
 
+fn due(cluster: &Cluster) -> Vec<u64> {
+    Vec::from_iter(cluster.due.iter().map(|(_, position)| *position))
+}
+
 #[test]
 fn a_delayed_message_is_reported_when_it_is_due_unless_it_is_gone() {
     let mut cluster = Cluster::founded(3, 1 << 20, 1);
@@ -24,9 +28,9 @@ fn a_delayed_message_is_reported_when_it_is_due_unless_it_is_gone() {
     cluster.run_for(500);
     assert!(cluster.due.is_empty());
     cluster.run_for(1_000);
-    assert_eq!(cluster.due, [3]);
+    assert_eq!(due(&cluster), [3]);
     cluster.run_for(5_000);
-    assert_eq!(cluster.due, [3, 4, 1]);
+    assert_eq!(due(&cluster), [3, 4, 1]);
 }
 
 #[test]
@@ -44,5 +48,5 @@ fn the_next_leader_reports_what_became_due_without_one_and_repeats_nothing() {
     cluster.restart_all();
     cluster.run_for(120_000);
     cluster.due.sort_unstable();
-    assert_eq!(cluster.due, Vec::from_iter(1..=1_500));
+    assert_eq!(due(&cluster), Vec::from_iter(1..=1_500));
 }

@@ -82,6 +82,8 @@ struct Call {
     to: Callee,
     deadline: Time,
     state: State,
+    /// Whether it may run at several holders.
+    is_idempotent: bool,
     /// The applications that have it, in the order in which they got it.
     seen: Vec<ProcessId>,
     /// What the applications said.
@@ -115,6 +117,7 @@ impl Calls {
             to,
             deadline,
             state: State::Open,
+            is_idempotent: false,
             seen: Vec::new(),
             replies: Vec::new(),
             answered: BTreeMap::new(),
@@ -130,6 +133,12 @@ impl Calls {
             Some(_) => Err(Broken::CallReused {
                 call: name(&Incarnations::default(), process, call),
             }),
+        }
+    }
+
+    pub(crate) fn allow_copies(&mut self, process: ProcessId, call: CallId) {
+        if let Some(entry) = self.calls.get_mut(&(process, call)) {
+            entry.is_idempotent = true;
         }
     }
 
@@ -198,17 +207,19 @@ impl Calls {
         if entry.seen.contains(&process) {
             return Err(Broken::CallTwice { call });
         }
-        if let Some(&first) = entry
+        let first = entry
             .seen
             .iter()
-            .find(|&&other| !entry.was_refused_by(other))
-        {
+            .find(|&&other| !entry.was_refused_by(other));
+        if let Some(&first) = first.filter(|_| !entry.is_idempotent) {
             return Err(Broken::CallAtTwo {
                 call,
                 first: incarnations.name(first),
             });
         }
-        if let State::Ended(answer @ (Answer::NotSent | Answer::Refused(_))) = &entry.state {
+        if let State::Ended(answer @ (Answer::NotSent | Answer::Refused(_))) = &entry.state
+            && !(entry.is_idempotent && *answer == Answer::Refused(Refusal::Dropped))
+        {
             return Err(Broken::CallSeen {
                 call,
                 answer: answer.clone(),

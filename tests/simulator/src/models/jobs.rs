@@ -49,6 +49,8 @@ struct Options {
     attempts: u32,
     longest_pause: Duration,
     limit: Limit,
+    /// Whether it succeeds within a few milliseconds.
+    is_quick: bool,
 }
 
 /// What ends a job early, and how long after its submission.
@@ -109,6 +111,7 @@ pub(super) async fn run(sim: Sim) {
     lan.warm_up().await;
     tokio::join!(
         join_all((0..10).map(|burst| world.submit_burst(burst % 2))),
+        world.submit_backlog(),
         keyed::submit(lan),
         lan.inject_fault(&[Moment::JobTaken, Moment::JobReturned]),
     );
@@ -131,6 +134,28 @@ impl World {
         join_all((0..count).map(submit)).await;
     }
 
+    /// In some runs, one client has so many quick jobs that it reuses its slots without asking, and the other one has an urgent job.
+    async fn submit_backlog(&self) {
+        let sim = &self.lan.sim;
+        if !self.interval.is_zero() || !sim.one_in(3) {
+            return;
+        }
+        // The other jobs have ended by then, unless a fault has delayed them.
+        sleep(secs(8)).await;
+        let client = sim.below(2);
+        let quick = |priority| Options {
+            priority,
+            is_quick: true,
+            ..self.draw_options(false)
+        };
+        let backlog = join_all((0..200).map(|_| self.submit(client, quick(0))));
+        let urgent = async {
+            sleep(millis(20) + self.lan.time_up_to(millis(50))).await;
+            self.submit(1 - client, quick(200)).await;
+        };
+        tokio::join!(backlog, urgent);
+    }
+
     fn draw_options(&self, has_limit: bool) -> Options {
         let sim = &self.lan.sim;
         let time = millis(1) + self.lan.time_up_to(millis(sim.choose(&[100, 1_000])));
@@ -147,6 +172,7 @@ impl World {
             } else {
                 Limit::None
             },
+            is_quick: false,
         }
     }
 
@@ -241,7 +267,10 @@ impl World {
             entry.runs.len() - 1
         };
         lan.report(Moment::JobTaken, place);
-        let length = if sim.one_in(20) {
+        let is_quick = self.history().jobs[index].options.is_quick;
+        let length = if is_quick {
+            millis(3)
+        } else if sim.one_in(20) {
             secs(3)
         } else {
             lan.time_up_to(millis(sim.choose(&[5, 300])))
@@ -250,6 +279,7 @@ impl World {
         run.end = match sim.below(12) {
             _ if sim.now() >= run.began_at + TIME_LIMIT => End::Overdue,
             _ if is_stopped => End::Cancelled,
+            _ if is_quick => End::Done,
             0 => End::Rejected,
             1 => End::GivenBack,
             2..7 => End::Failed,

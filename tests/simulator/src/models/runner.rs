@@ -7,8 +7,10 @@ use futures_util::future::LocalBoxFuture;
 use rolecast_sim::internal::run_seed;
 use rolecast_sim::{Check, Sim, secs};
 
+use super::receivers::{self, Load};
 use super::{
-    Model, ModelRun, attempts, calls, disruption, fairness, gateway, jobs, moves, programs,
+    Model, ModelRun, attempts, calls, disruption, fairness, gateway, jobs, leaders, moves,
+    programs, views,
 };
 use crate::check::{Broken, Violation};
 use crate::{Outcome, TraceHash, replay};
@@ -47,6 +49,11 @@ fn simulate(model: Model, sim: Sim) -> LocalBoxFuture<'static, ()> {
         Model::Disruption => Box::pin(disruption::run(sim)),
         Model::Moves => Box::pin(moves::run(sim)),
         Model::Fairness => Box::pin(fairness::run(sim)),
+        Model::Receivers => Box::pin(receivers::run(sim, Load::Window)),
+        Model::ManyNames => Box::pin(receivers::run(sim, Load::Names)),
+        Model::Ordered => Box::pin(receivers::run(sim, Load::TotalOrder)),
+        Model::Views => Box::pin(views::run(sim)),
+        Model::Leaders => Box::pin(leaders::run(sim)),
         Model::Schedules => attempts::schedules::run(sim),
         _ => unreachable!("{model:?} runs without nodes"),
     }
@@ -57,8 +64,10 @@ fn time_limit(model: Model) -> Duration {
     match model {
         Model::Programs | Model::Uploads | Model::Gateway | Model::Clients => secs(900),
         Model::Attempts => secs(3_000),
+        Model::Views => secs(600),
         Model::Schedules => secs(20_000),
-        Model::Calls | Model::Jobs => secs(120),
+        Model::Calls | Model::Jobs | Model::Leaders => secs(120),
+        Model::Receivers | Model::ManyNames | Model::Ordered => secs(240),
         Model::Disruption | Model::Moves | Model::Fairness => secs(240),
         _ => unreachable!("{model:?} runs without nodes"),
     }

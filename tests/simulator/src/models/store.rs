@@ -332,6 +332,10 @@ impl World {
         if let Some(turn) = self.cluster.last_turn {
             self.check_turn(turn);
         }
+        for (role, position) in self.cluster.due.drain(..) {
+            self.ledger
+                .on_due(role.as_str(), position, self.cluster.now_ms);
+        }
         while let Some(event) = self.cluster.events.pop_front() {
             match event {
                 Event::Reply(id, reply) => self.on_reply(id, reply),

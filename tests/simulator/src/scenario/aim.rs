@@ -76,6 +76,17 @@ pub enum Moment {
     Leave,
 }
 
+impl Moment {
+    /// Whether every run has so many of these that the state is not checked after each.
+    pub(crate) fn is_frequent(self) -> bool {
+        use Moment::{Call, Join, Relay, Reply, RoleTakenUp, Room, Stable};
+        matches!(
+            self,
+            Call | Join | Relay | Reply | RoleTakenUp | Room | Stable
+        )
+    }
+}
+
 /// What happens to the node that an [`Aim`] hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -75,11 +75,13 @@ impl Scenario {
             // The most is promised where only one thing breaks.
             self.aims.clear();
             self.plan = FaultPlan::default();
-            draw.add_single_fault(&mut self.plan);
+            // The side with more nodes has fewer machines.
+            self.crowd = (self.nodes > 4 && draw.stream.percent(50)).then_some(self.nodes - 2);
+            draw.add_single_fault(&mut self.plan, self.crowd);
         }
         self.plan.faults.sort_by_key(|fault| fault.at_us);
         self.workload.operations = draw.operations;
-        if focus == Focus::Flows && draw.stream.percent(15) {
+        if draw.stream.percent(20) {
             self.workload = self.workload.with_patterns(self.seed);
         } else if draw.stream.percent(12) {
             self.attached = draw_attached(&mut draw.stream, self.nodes);
@@ -240,6 +242,7 @@ impl Draw {
         let usual = *self.stream.pick(&choices);
         let callers = [self.node(), self.node()];
         let flood = *self.stream.pick(&[5, 150, 250]);
+        let idempotent_percent = *self.stream.pick(&[0, 30, 90]);
         for number in 0..40 {
             let choice = if self.stream.percent(75) {
                 usual
@@ -255,6 +258,7 @@ impl Draw {
                     *self.stream.pick(&[1, 1, 3])
                 },
                 urgent: self.stream.percent(15),
+                idempotent: self.stream.percent(idempotent_percent),
                 within_us: *self
                     .stream
                     .pick(&[200_000, 3_000_000, 30_000_000, 30_000_000]),
@@ -264,6 +268,17 @@ impl Draw {
             self.put(at_us, node, ask);
             if self.stream.percent(15) {
                 self.put(at_us + 100, node, Ask::Cancel);
+            }
+            if self.stream.percent(20) {
+                let ask = Ask::Anycast {
+                    role: 0,
+                    choice,
+                    near: None,
+                    request: false,
+                    bytes: 8,
+                    within_us: 3_000_000,
+                };
+                self.put(at_us, node, ask);
             }
             if self.stream.percent(10) {
                 let holder = self.node();
@@ -349,11 +364,13 @@ impl Draw {
         }
     }
 
-    fn add_single_fault(&mut self, plan: &mut FaultPlan) {
+    fn add_single_fault(&mut self, plan: &mut FaultPlan, crowd: Option<Slot>) {
         let last = self.nodes - 1;
-        let node = self.node() % last;
+        let node = crowd.map_or_else(|| self.node() % last, |crowd| crowd - 1);
         let for_us = self.stream.between(30_000_000, 35_000_000);
-        let what = match self.stream.between(0, 5) {
+        // A crowd is always cut off from the others.
+        let first_kind = if crowd.is_some() { 4 } else { 0 };
+        let what = match self.stream.between(first_kind, 5) {
             0 => Breakage::Crash {
                 node,
                 restart: None,

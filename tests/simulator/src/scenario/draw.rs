@@ -81,6 +81,7 @@ impl Scenario {
             nodes,
             starts_us,
             attached,
+            crowd: None,
             counts_as_large: family.attached && stream.percent(40),
             profile,
             limits,

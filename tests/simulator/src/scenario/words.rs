@@ -78,6 +78,9 @@ pub fn describe(scenario: &Scenario) -> Vec<String> {
             aim.moment
         ));
     }
+    if let Some(crowd) = scenario.crowd {
+        lines.push(format!("the first {crowd} nodes share one machine"));
+    }
     if scenario.counts_as_large {
         lines.push("the nodes follow the rules of a large mesh".to_string());
     }

@@ -41,6 +41,9 @@ pub struct Workload {
     /// For each node, what it registers when it starts, after `held`. If there are such lists, messages have headers. Whole nodes ignore them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub subscriptions: Vec<Vec<Subscription>>,
+    /// In a workload with subscriptions, the nodes that open their inboxes with `Engine::subscribe`, several for one name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub subscribers: Vec<Slot>,
     /// How soon flows end, and how many further names nodes hold. Whole nodes ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub turnover: Option<Turnover>,
@@ -189,6 +192,9 @@ pub enum Ask {
         count: u8,
         /// Whether they overtake queued data.
         urgent: bool,
+        /// Whether they may also run at another holder while the first one is silent.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        idempotent: bool,
         /// How long each may take.
         within_us: u64,
     },

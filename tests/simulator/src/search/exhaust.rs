@@ -122,6 +122,7 @@ impl Exhaust {
             workload: self.workload(),
             core: None,
             attached: Vec::new(),
+            crowd: None,
             counts_as_large: false,
             bound_us: 60_000_000,
             aims: Vec::new(),
@@ -170,6 +171,7 @@ impl Exhaust {
             replays: Vec::new(),
             sites: Vec::new(),
             subscriptions: Vec::new(),
+            subscribers: Vec::new(),
             turnover: None,
             barred: None,
         }

@@ -32,15 +32,16 @@ impl Aims {
 
 impl World<'_> {
     pub(super) fn aim_at_observation(&mut self, process: ProcessId, observation: &Observation) {
-        if !self.aims.waiting.is_empty()
-            && let Some((moment, peer)) = self.moment_of(process, observation)
-        {
+        if let Some((moment, peer)) = self.moment_of(process, observation) {
             self.aim_at(moment, process, peer);
         }
     }
 
     /// Fires the aims that wait for a moment which `process` sees.
     pub(super) fn aim_at(&mut self, moment: Moment, process: ProcessId, peer: Option<NodeId>) {
+        if !moment.is_frequent() {
+            self.state.on_moment();
+        }
         let now_us = self.schedule.now().as_micros();
         let observer = self.name(process).slot;
         let peer = peer

@@ -52,6 +52,7 @@ struct Pace {
 #[derive(Debug)]
 pub(crate) struct AppInbox {
     pub(crate) role: RoleName,
+    pub(crate) opened_at: Time,
     /// How fast it is read.
     pace: Pace,
     items: VecDeque<Item>,
@@ -81,6 +82,8 @@ pub(crate) struct Item {
     pub(crate) seen_in: InboxId,
     /// The requests among them.
     pub(crate) requests: Vec<ReplyTo>,
+    /// Its caller, if it is a call to one holder.
+    pub(crate) call: Option<ReplyTo>,
     /// The large payload that it announces.
     pub(crate) announces: Option<(Origin, FlowId)>,
 }
@@ -93,6 +96,7 @@ impl Item {
             upto: None,
             seen_in,
             requests: Vec::new(),
+            call: None,
             announces: None,
         }
     }
@@ -176,9 +180,10 @@ impl Application {
         }
     }
 
-    pub(crate) fn open_inbox(&mut self, inbox: InboxId, role: RoleName) {
+    pub(crate) fn open_inbox(&mut self, now: Time, inbox: InboxId, role: RoleName) {
         let entry = AppInbox {
             role,
+            opened_at: now,
             pace: self.pace,
             items: VecDeque::new(),
             taking: false,
@@ -200,6 +205,12 @@ impl Application {
         self.inboxes
             .remove(&inbox)
             .map_or_else(Vec::new, |inbox| inbox.items.into())
+    }
+
+    /// Takes the oldest call to one holder out of an inbox.
+    pub(crate) fn take_call(&mut self, inbox: InboxId) -> Option<Item> {
+        let items = &mut self.inboxes.get_mut(&inbox)?.items;
+        items.remove(items.iter().position(|item| item.call.is_some())?)
     }
 
     pub(crate) fn inbox_of(&self, role: &RoleName) -> Option<InboxId> {

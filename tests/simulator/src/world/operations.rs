@@ -22,7 +22,7 @@ use crate::world::application::{Answering, Sender, batch, payload};
 struct NewCall {
     target: Target,
     request: bool,
-    is_urgent: bool,
+    options: CallOptions,
     payload: Bytes,
     deadline: Time,
 }
@@ -91,8 +91,14 @@ impl World<'_> {
                 choice,
                 count,
                 urgent,
+                idempotent,
                 within_us,
             } => {
+                let options = CallOptions {
+                    is_urgent: urgent,
+                    is_idempotent: idempotent,
+                    ..CallOptions::default()
+                };
                 let target = Target::Any(self.role(role), pick(choice));
                 let deadline = self.clock(process).at(now) + Duration::from_micros(within_us);
                 for number in 0..count {
@@ -100,7 +106,7 @@ impl World<'_> {
                     let call = NewCall {
                         target: target.clone(),
                         request: true,
-                        is_urgent: urgent,
+                        options,
                         payload,
                         deadline,
                     };
@@ -206,7 +212,7 @@ impl World<'_> {
             NewCall {
                 target,
                 request,
-                is_urgent: false,
+                options: CallOptions::default(),
                 payload,
                 deadline,
             },
@@ -254,7 +260,7 @@ impl World<'_> {
             .take_up_matching(shown, role.clone(), replay, Filter::new())
         {
             Ok(inbox) if !held => {
-                entry.app.open_inbox(inbox, role.clone());
+                entry.app.open_inbox(now, inbox, role.clone());
                 entry.forget_destinations();
                 self.took_up(now, process, inbox, &role, replay)?;
             }
@@ -304,10 +310,20 @@ impl World<'_> {
         let Some(inbox) = name.and_then(|name| entry.app.inbox_of(&name)) else {
             return Ok(());
         };
+        let is_subscription = entry.shared.subscriptions.contains_key(&inbox);
+        if is_subscription {
+            self.hand_back_calls(now, process, inbox)?;
+        }
+        let entry = &mut self.processes[process.0 as usize];
         let left = entry.app.close_inbox(inbox);
         sometimes!(self.reached, DroppedUntaken, if !left.is_empty());
         entry.forget_destinations();
-        entry.engine.drop_role(entry.clock.at(now), inbox);
+        if is_subscription {
+            entry.shared.subscriptions.remove(&inbox);
+            entry.engine.unsubscribe(entry.clock.at(now), inbox, None);
+        } else {
+            entry.engine.drop_role(entry.clock.at(now), inbox);
+        }
         if self.scenario.workload.has_patterns() {
             self.unregistered(now, process, inbox)?;
         } else {
@@ -389,7 +405,7 @@ impl World<'_> {
         }
     }
 
-    fn reply(
+    pub(super) fn reply(
         &mut self,
         now: Time,
         process: ProcessId,
@@ -586,14 +602,10 @@ impl World<'_> {
         let NewCall {
             target,
             request,
-            is_urgent,
+            options,
             payload,
             deadline,
         } = call;
-        let options = CallOptions {
-            is_urgent,
-            ..CallOptions::default()
-        };
         let kind = if request {
             CallKind::Request
         } else {
@@ -619,8 +631,13 @@ impl World<'_> {
                 self.statistics.calls += 1;
                 let calling = Calling { call, to, deadline };
                 self.observe(now, process, Observation::Calls(calling))?;
-                if is_urgent {
+                if options.is_urgent {
                     self.state.on_urgent(process, call);
+                }
+                let is_tied = matches!(target, Target::Any(_, Pick::Sticky(_)) | Target::Node(..));
+                if options.is_idempotent && !is_tied {
+                    self.model.allow_copies(process, call);
+                    self.state.on_idempotent(process, call);
                 }
             }
             Err(CallError::NoHolder) => {

@@ -244,6 +244,7 @@ impl World<'_> {
                 let item = Item {
                     ticket: Some(ticket),
                     requests,
+                    call: Some(from),
                     ..Item::word(inbox)
                 };
                 (

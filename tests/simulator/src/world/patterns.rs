@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::{
-    Delivery, Engine, Filter, Gap, Headers, InboxId, Output, Payload, ReplyTo, TakeUpError,
+    Delivery, Engine, Filter, Gap, Headers, InboxId, Input, Output, Payload, Refusal, ReplyTo,
+    Subscribed, TakeUpError,
 };
 
 use super::larges::IncomingLarge;
@@ -16,14 +17,16 @@ use super::{Happening, World};
 use crate::check::inboxes::{Arrival, Inboxes, Position, flow_of, matches};
 use crate::check::{Broken, Observation, ProcessId, Violation};
 use crate::scenario::workload::SCOPED_FIRST;
-use crate::world::application::{Item, headers_of};
+use crate::world::application::{Answering, Item, headers_of};
 
 /// What a process in such a run has beside its application.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     pub(crate) inboxes: Inboxes,
     pub(crate) seats: BTreeMap<RoleName, Seat>,
-    /// Whether it ever had a pattern or a filter. Until then, what an inbox gets is what the node receives.
+    /// Each subscription, with the engine's inbox for the calls to its role.
+    pub(super) subscriptions: BTreeMap<InboxId, InboxId>,
+    /// Whether it ever had a pattern, a filter or two subscriptions of one role. Until then, what an inbox gets is what the node receives.
     pub(super) fans_out: bool,
 }
 
@@ -36,7 +39,7 @@ pub(crate) struct Seat {
 }
 
 impl World<'_> {
-    /// Opens the inbox of a role or a pattern, unless the process has it.
+    /// Opens an inbox for a role or a pattern, unless the process has as many as it may.
     pub(super) fn register(
         &mut self,
         now: Time,
@@ -44,23 +47,41 @@ impl World<'_> {
         name: &RoleName,
         filter: Filter,
     ) -> Result<(), Violation> {
-        let replay = self.scenario.workload.replay(self.name(process).slot);
+        let workload = &self.scenario.workload;
+        let slot = self.name(process).slot;
+        let subscribes = workload.subscribers.contains(&slot) && *name != RoleName::everyone();
+        let replay = if subscribes { 0 } else { workload.replay(slot) };
         let entry = &mut self.processes[process.0 as usize];
-        let is_open = entry.app.inbox_of(name).is_some();
+        let inboxes = entry.app.inboxes.values();
+        let siblings = inboxes.filter(|inbox| inbox.role == *name).count();
+        let is_open = siblings > 0;
         let shown = entry.clock.at(now);
         let engine = &mut entry.engine;
-        let inbox = match engine.take_up_matching(shown, name.clone(), replay, filter.clone()) {
-            Ok(inbox) if !is_open => inbox,
-            Err(TakeUpError::Held) if is_open => return self.carry_out(now, process),
+        let opened = if !subscribes {
+            engine.take_up_matching(shown, name.clone(), replay, filter.clone())
+        } else if siblings < SIBLINGS_MAX {
+            let subscribed = engine.subscribe(shown, name.clone(), filter.clone(), None);
+            subscribed.map(|Subscribed { inbox, calls }| {
+                entry.shared.subscriptions.insert(inbox, calls);
+                inbox
+            })
+        } else {
+            return Ok(());
+        };
+        let inbox = match opened {
+            Ok(inbox) if subscribes || !is_open => inbox,
+            Err(TakeUpError::Held) if is_open && !subscribes => {
+                return self.carry_out(now, process);
+            }
             other => {
                 return self.complain(now, process, format!("taking up {name:?} gave {other:?}"));
             }
         };
-        entry.app.open_inbox(inbox, name.clone());
+        entry.app.open_inbox(now, inbox, name.clone());
         entry.app.draw_pace(inbox);
         entry.forget_destinations();
         let shared = &mut entry.shared;
-        shared.fans_out |= name.is_pattern() || !filter.is_empty();
+        shared.fans_out |= name.is_pattern() || !filter.is_empty() || is_open;
         let late_for: BTreeSet<RoleName> = shared.seats.keys().cloned().collect();
         let roles = self.roles.iter().filter(|role| !role.is_narrowed());
         let roles = roles.filter(|role| matches(name, role) && !late_for.contains(*role));
@@ -89,6 +110,31 @@ impl World<'_> {
         let id = InboxId(SCOPED_FIRST + entry.app.last_scoped);
         entry.shared.seats.insert(role.clone(), Seat { id, first });
         self.took_up(now, process, id, role, replay)
+    }
+
+    /// Sends the unread calls of a subscription back to their callers, as the driver does before the last subscription ends.
+    pub(super) fn hand_back_calls(
+        &mut self,
+        now: Time,
+        process: ProcessId,
+        inbox: InboxId,
+    ) -> Result<(), Violation> {
+        let refusal = Refusal::NotHolder;
+        while let Some(item) = self.processes[process.0 as usize].app.take_call(inbox) {
+            let (ticket, to) = item.ticket.zip(item.call).expect("a call has a ticket");
+            let answer = Err(refusal);
+            if item.requests.is_empty() {
+                self.observe(now, process, Observation::Replies { to, answer })?;
+                self.tell(now, process, |engine, now| {
+                    engine.refuse_message(now, ticket, refusal);
+                });
+                self.carry_out(now, process)?;
+            } else {
+                self.reply(now, process, Answering { to, answer })?;
+                self.input(now, process, Input::Consumed { ticket })?;
+            }
+        }
+        Ok(())
     }
 
     /// Closes the seats that only a dropped inbox matched.
@@ -265,6 +311,11 @@ impl World<'_> {
         delivery: Delivery,
     ) -> Result<(), Violation> {
         let entry = &mut self.processes[process.0 as usize];
+        // The oldest subscription of a role takes all its calls.
+        let mut subscriptions = entry.shared.subscriptions.iter();
+        let taker = subscriptions.find(|(_, calls)| **calls == inbox);
+        let is_call = matches!(delivery, Delivery::Call { .. });
+        let inbox = taker.filter(|_| is_call).map_or(inbox, |(own, _)| *own);
         let name = entry.app.inboxes.get(&inbox).map(|inbox| &inbox.role);
         if let Delivery::Gap(Gap::DeclaredDown { epoch }) = delivery {
             // Every process has the inbox for broadcasts, so that one stands for the node.
@@ -359,3 +410,6 @@ impl Position {
         }
     }
 }
+
+/// The most subscriptions of one name in one process.
+const SIBLINGS_MAX: usize = 3;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use rolecast_membership::{Attached, Epoch, Identity, NodeId, Record, Time};
 use rolecast_protocol::{Config, Engine};
-use rolecast_sim::internal::{Clock, Purpose, Stream, address, derive};
+use rolecast_sim::internal::{Clock, Purpose, Stream, derive};
 
 use super::{Happening, World};
 use crate::check::{Name, Observation, ProcessId, Violation};
@@ -95,7 +95,7 @@ impl World<'_> {
         place.incarnations += 1;
         place.current = Some(id);
         let node = node_id(self.scenario.seed, slot, place.keys);
-        let addr = address(slot, place.addresses);
+        let addr = self.scenario.address(slot, place.addresses);
         let identity = Identity {
             id: node,
             epoch: place.last_epoch,
@@ -169,9 +169,11 @@ impl World<'_> {
     fn seeds(&self) -> Vec<SocketAddr> {
         if self.scenario.nodes > FEW {
             // A process in a large mesh knows only a few addresses, as in a real deployment.
-            return (0..KNOWN).map(|slot| address(slot, 0)).collect();
+            return (0..KNOWN)
+                .map(|slot| self.scenario.address(slot, 0))
+                .collect();
         }
-        let first = (0..self.scenario.nodes).map(|slot| address(slot, 0));
+        let first = (0..self.scenario.nodes).map(|slot| self.scenario.address(slot, 0));
         let present = self.places.iter().filter_map(|place| place.current);
         let present = present.map(|process| self.processes.get(process.0 as usize));
         let mut seeds: Vec<_> = first.chain(present.flatten().map(|p| p.addr)).collect();

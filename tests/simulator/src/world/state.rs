@@ -29,6 +29,7 @@ pub(super) struct StateChecks {
     ended: Ended,
     /// The step after which the engines are compared next.
     due_at_step: u64,
+    checks_every_event: bool,
 }
 
 #[derive(Debug, Default)]
@@ -59,6 +60,8 @@ impl StateChecks {
         let mut checks = StateChecks::default();
         let one_way_us = network.latency_us.1 + network.jitter_us + network.written_us;
         checks.rules.findings.is_disturbed_for_good = one_way_us > ONE_WAY_US_MAX;
+        checks.checks_every_event =
+            scenario.family == "dense" && scenario.seed.is_multiple_of(EVERY_EVENT_SEEDS);
         checks
     }
 
@@ -77,6 +80,15 @@ impl StateChecks {
 
     pub(super) fn on_urgent(&mut self, process: ProcessId, call: CallId) {
         self.rules.calls.exempt_from_order(process, call);
+    }
+
+    pub(super) fn on_idempotent(&mut self, process: ProcessId, call: CallId) {
+        self.rules.calls.idempotent.insert((process, call));
+    }
+
+    /// Has the engines compared after the present event, because the state of some mechanism has changed.
+    pub(super) fn on_moment(&mut self) {
+        self.due_at_step = 0;
     }
 
     fn on_ended(&mut self, by: ProcessId, node: NodeId, epoch: Epoch) {
@@ -155,7 +167,9 @@ impl World<'_> {
             entries += 1 + snapshot.sent.len() + snapshot.received.len() + snapshot.sessions.len();
             snapshots.push(snapshot);
         }
-        self.state.due_at_step = self.steps + STEPS_PER_ENTRY * entries as u64;
+        if !self.state.checks_every_event {
+            self.state.due_at_step = self.steps + STEPS_PER_ENTRY * entries as u64;
+        }
         let (mesh, rules) = self.mesh(now, &snapshots);
         let findings = &mut rules.findings;
         for process in mesh.live() {
@@ -252,3 +266,5 @@ const NODES_MAX: Slot = 12;
 const ONE_WAY_US_MAX: u64 = 100_000;
 /// The more flows and sessions there are, the less often they are compared, so that the comparison takes a fixed share of a run.
 const STEPS_PER_ENTRY: u64 = 3;
+/// In one of so many dense runs, the engines are compared after every event.
+const EVERY_EVENT_SEEDS: u64 = 64;

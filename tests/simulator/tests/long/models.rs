@@ -75,6 +75,23 @@ fn busy_electors_keep_their_promises() {
 }
 
 #[test]
+fn slow_receivers_cause_only_the_waits_and_losses_of_their_policy() {
+    sweep(Model::Receivers, effort(30, 1_000));
+    sweep(Model::ManyNames, effort(3, 100));
+    sweep(Model::Ordered, effort(3, 100));
+}
+
+#[test]
+fn what_the_library_says_of_the_mesh_is_true() {
+    sweep(Model::Views, effort(10, 300));
+}
+
+#[test]
+fn a_unique_role_passes_on_in_time_and_readers_get_one_order() {
+    sweep(Model::Leaders, effort(10, 300));
+}
+
+#[test]
 fn the_model_of_attempts_finds_a_planted_bug() {
     let model = Model::Attempts;
     let fails = |bug, seed| {

@@ -87,27 +87,31 @@ impl Subject {
         [&levels[..], &families, &Model::ALL.map(Subject::Model)].concat()
     }
 
-    /// This subject's weight when `sweep --all` divides its time. The weights are a guess at how much code only that subject checks.
+    /// This subject's weight when `sweep --all` divides its time.
+    ///
+    /// A subject gets more if planted bugs have needed many of its seeds, or if its runs are too long for one share.
     pub(crate) fn share(self) -> u32 {
         match self {
             Subject::Planned {
                 family: None,
                 level: Level::Engine,
                 ..
-            } => 6,
+            } => 8,
             Subject::Planned {
                 family: Some(family),
                 ..
-            } if family.name == "dense" => 10,
-            Subject::Model(Model::Leases) => 4,
+            } if family.name == "dense" => 12,
+            Subject::Model(Model::Gateway) => 8,
+            Subject::Model(Model::Receivers | Model::Jobs) => 4,
+            Subject::Model(Model::Leases | Model::Programs | Model::Views) => 3,
             Subject::Model(
                 Model::Owners
                 | Model::Store
                 | Model::Attempts
-                | Model::Gateway
                 | Model::Clients
-                | Model::Programs
-                | Model::Jobs,
+                | Model::ManyNames
+                | Model::Ordered
+                | Model::Leaders,
             ) => 2,
             Subject::Planned { .. } | Subject::Model(_) => 1,
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rolecast::{Loss, NotSent, Outcome, Refusal, SendError};
 use rolecast_sim::{millis, secs};
 
+use super::WHOLE_BYTES_MAX;
 use super::history::{Execution, Kind, Log, Multicast, ReportedLoss, Room, Step, Subscription};
 
 pub(crate) fn check(log: &Log) {
@@ -271,7 +272,11 @@ fn slow_subscriptions_cause_no_loss(
     for (index, multicast) in owed(log, subscription) {
         let is_due = match multicast.room {
             Room::KeepsLast => last_of_keys[&(multicast.process, multicast.key)] == index,
-            Room::Evicts => subscription.kind == Kind::Awaited && subscription.is_quick,
+            Room::Evicts => {
+                subscription.kind == Kind::Awaited
+                    && subscription.is_quick
+                    && !is_held_up_by_network(log, subscription, got, multicast)
+            }
             Room::Waits | Room::Unheld => subscription.kind == Kind::Awaited,
         };
         assert!(
@@ -279,6 +284,30 @@ fn slow_subscriptions_cause_no_loss(
             "{index} is lost although nothing has failed: {multicast:?} {subscription:?}"
         );
     }
+}
+
+/// Whether the subscription still lacked an earlier large payload of the sender, and had no slow neighbour to blame.
+/// A lossy link can take longer for that payload than the sender waits before it evicts.
+fn is_held_up_by_network(
+    log: &Log,
+    subscription: &Subscription,
+    got: &BTreeMap<usize, Step>,
+    multicast: &Multicast,
+) -> bool {
+    let has_slow_neighbour = log.subscriptions.iter().any(|other| {
+        other.process == subscription.process
+            && other.room.is_none_or(|room| room == multicast.room)
+            && other.kind == Kind::Awaited
+            && !other.is_quick
+            && other.ended.is_none_or(|ended| ended > multicast.begun)
+    });
+    let lacks_payload = got.iter().any(|(index, step)| {
+        let earlier = &log.multicasts[*index];
+        (earlier.process, earlier.room) == (multicast.process, multicast.room)
+            && earlier.bytes > WHOLE_BYTES_MAX
+            && (earlier.begun..*step).contains(&multicast.begun)
+    });
+    lacks_payload && !has_slow_neighbour
 }
 
 /// Invariant 3: a call runs at most once, as its result says, and with the sender's deadline.

@@ -1,7 +1,7 @@
 //! Feeds what clients and workers see to the checker of kept messages, and says what the faults of the scenario `store` excuse.
 //!
 //! The ledger knows nothing of the keepers. Where it cannot know what has happened, such as a purge without a reply, it allows both.
-//! The ledger itself checks the last message of a key, and the lists of dead letters.
+//! The ledger itself checks the last message of a key, the lists of dead letters, and what leaders pass to live listeners.
 //! An attempt's source is the number of the leader's feed that has delivered it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,6 +69,8 @@ struct Role {
     purges: Vec<(Range<u64>, bool)>,
     /// The positions of each requeue of dead letters.
     revivals: Vec<Range<u64>>,
+    /// When a leader has passed each position to the live listeners.
+    published_ms: BTreeMap<u64, u64>,
 }
 
 struct Sent {
@@ -210,6 +212,32 @@ impl Ledger {
         self.place_id(serial, position);
     }
 
+    /// A leader passes a delayed message to the live listeners, which get it at most once.
+    pub(super) fn on_due(&mut self, role: &str, position: u64, now_ms: u64) {
+        // A new leader also reports delayed jobs, which its node leaves out.
+        let Some(own) = self.roles.get_mut(role).filter(|_| role != JOBS) else {
+            return;
+        };
+        let earlier = own.published_ms.insert(position, now_ms);
+        assert_eq!(earlier, None, "{role} publishes {position} again");
+    }
+
+    /// A leader publishes only delayed messages, and none before its time.
+    fn audit_published(&self, sent: &Sent) {
+        let published = &self.roles[sent.role].published_ms;
+        let Some(at_ms) = sent.position.and_then(|position| published.get(&position)) else {
+            return;
+        };
+        let delay_ms = sent.message.properties().delay_ms;
+        let is_due = sent.sent_ms + delay_ms <= at_ms + self.clock_error_ms;
+        assert!(
+            delay_ms > 0 && is_due,
+            "{} publishes {:?} wrongly at {at_ms} ms",
+            sent.role,
+            sent.position
+        );
+    }
+
     pub(super) fn on_delivery(
         &mut self,
         to: Subscription,
@@ -249,6 +277,7 @@ impl Ledger {
     pub(super) fn audit(&self, now_ms: u64) {
         require(self.records.check_finished(millis(now_ms), self));
         for (serial, sent) in self.sent.iter().enumerate() {
+            self.audit_published(sent);
             for Subscription { name, .. } in SUBSCRIPTIONS {
                 let is_dead = !self.records.given_up(serial, name).is_empty()
                     && !self.records.is_done(serial, name);

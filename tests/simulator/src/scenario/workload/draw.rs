@@ -92,6 +92,7 @@ impl Workload {
             replays: (0..nodes).map(|node| replay(seed, node)).collect(),
             sites,
             subscriptions: Vec::new(),
+            subscribers: Vec::new(),
             turnover: None,
             barred: None,
         }

@@ -87,6 +87,8 @@ impl Workload {
                 }
             }
         }
+        let nodes = (0..).take(self.held.len());
+        self.subscribers = nodes.filter(|_| stream.percent(50)).collect();
         self.operations.sort_by_key(|op| (op.at_us, op.node));
         for (id, operation) in (0..).zip(&mut self.operations) {
             operation.id = id;

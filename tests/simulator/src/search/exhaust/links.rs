@@ -199,6 +199,7 @@ impl LinkCuts {
             workload: workload(nodes),
             core: None,
             attached: Vec::new(),
+            crowd: None,
             counts_as_large: false,
             bound_us: 30_000_000,
             aims: Vec::new(),
@@ -259,6 +260,7 @@ fn workload(nodes: Slot) -> Workload {
         replays: Vec::new(),
         sites: Vec::new(),
         subscriptions: Vec::new(),
+        subscribers: Vec::new(),
         turnover: None,
         barred: None,
     }

@@ -1,6 +1,6 @@
 //! A call goes to a suitable holder, keeps the order of its sticky key, and ends as unknown only with an incarnation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +20,8 @@ pub(super) struct Calls {
     latest: BTreeMap<(ProcessId, Line), CallId>,
     /// The holder that was chosen for a sticky key among these holders.
     chosen: BTreeMap<(Bytes, Vec<NodeId>), NodeId>,
+    /// The open requests that may be copied.
+    pub(super) idempotent: BTreeSet<(ProcessId, CallId)>,
 }
 
 #[derive(Debug)]
@@ -75,12 +77,17 @@ impl Calls {
                     self.exempt_from_order(caller, call);
                 }
             }
-            Observation::Cancels { call } => self.exempt_from_order(process.id, *call),
+            Observation::Cancels { call } => {
+                self.exempt_from_order(process.id, *call);
+                self.idempotent.remove(&(process.id, *call));
+            }
             Observation::Told(Event::Answered {
                 call, node, answer, ..
             }) => {
                 self.exempt_from_order(process.id, *call);
-                if let (Answer::Unknown, Some(node)) = (answer, node) {
+                // The holder that has failed with a copy need not be the last one.
+                let is_idempotent = self.idempotent.remove(&(process.id, *call));
+                if let (Answer::Unknown, Some(node), false) = (answer, node, is_idempotent) {
                     check_unknown(mesh, process, *node, findings);
                 }
             }

@@ -10,6 +10,7 @@ use rolecast_protocol::{Event, InboxId};
 
 use super::Mesh;
 use super::findings::{Deadline, Findings};
+use crate::check::inboxes::matches;
 use crate::check::{Observation, ProcessId, Sending};
 use crate::scenario::plan::{Breakage, CutShape, Fault, Manner};
 use crate::world::process::{Process, State};
@@ -26,8 +27,6 @@ pub(super) struct Members {
     left: BTreeMap<(ProcessId, NodeId), Epoch>,
     /// The version that each process waits to have announced.
     pub(super) announcing: BTreeMap<ProcessId, u64>,
-    /// When each open inbox began.
-    opened: BTreeMap<(ProcessId, InboxId), Time>,
     /// For each inbox, the senders that have left it out and not told it.
     passed_over: BTreeMap<(ProcessId, InboxId), BTreeSet<ProcessId>>,
 }
@@ -46,12 +45,6 @@ impl Members {
                 self.changed.push(process.node);
                 check_cause(mesh, process, process, findings);
                 check_side(mesh, process, findings);
-            }
-            Observation::TookUp { inbox, .. } => {
-                self.opened.insert((process.id, *inbox), mesh.now);
-            }
-            Observation::Dropped { inbox } => {
-                self.passed_over.remove(&(process.id, *inbox));
             }
             Observation::Sent(sending) => self.note_passed_over(mesh, process, sending),
             Observation::Told(Event::PassedOver { inbox, origin, .. }) => {
@@ -163,19 +156,14 @@ impl Members {
                     .clone()
                     .into_messages()
                     .all(|message| message.call.is_none());
-            if let Some(inbox) = peer.app.inbox_of(&sending.role)
-                && self
-                    .opened
-                    .get(&(peer.id, inbox))
-                    .is_some_and(|at| *at + KNOWN_AFTER < mesh.now)
-                && is_plain
-                && !mesh.scenario.workload.has_patterns()
-                && !mesh.faults.iter().any(skews_clock)
-            {
-                self.passed_over
-                    .entry((peer.id, inbox))
-                    .or_default()
-                    .insert(sender.id);
+            if !is_plain || sending.role.is_narrowed() || mesh.faults.iter().any(skews_clock) {
+                continue;
+            }
+            for (&id, inbox) in &peer.app.inboxes {
+                if matches(&inbox.role, &sending.role) && inbox.opened_at + KNOWN_AFTER < mesh.now {
+                    let senders = self.passed_over.entry((peer.id, id)).or_default();
+                    senders.insert(sender.id);
+                }
             }
         }
     }
@@ -278,7 +266,9 @@ impl Members {
         for (&(holder, inbox), senders) in &self.passed_over {
             let holder = mesh.process(holder);
             for sender in mesh.live().filter(|sender| senders.contains(&sender.id)) {
-                if holder.state != State::Ended && mesh.are_linked(holder, sender) {
+                let is_open =
+                    holder.state != State::Ended && holder.app.inboxes.contains_key(&inbox);
+                if is_open && mesh.are_linked(holder, sender) {
                     findings.expect(LOSS_IS_REPORTED, holder, sender, (inbox.0, 0));
                 }
             }
@@ -365,7 +355,7 @@ fn check_cause(mesh: &Mesh<'_>, process: &Process, victim: &Process, findings: &
     }
 }
 
-/// Checks that a node which renews its epoch after a long partition was not on the larger side.
+/// Checks that a node which renews its epoch after a long partition was not on the side with more machines, or else more nodes.
 fn check_side(mesh: &Mesh<'_>, process: &Process, findings: &mut Findings) {
     let Some(Breakage::Cut {
         shape: CutShape::Complete | CutShape::Isolate,
@@ -377,13 +367,17 @@ fn check_side(mesh: &Mesh<'_>, process: &Process, findings: &mut Findings) {
     };
     let [span] = &spans[..] else { return };
     let is_across = |peer: &&Process| span.edges.contains(&(process.name.slot, peer.name.slot));
-    let across = mesh.live().filter(is_across).count();
-    if 2 * across < mesh.live().count()
+    let (across, beside): (Vec<_>, Vec<_>) = mesh.live().partition(is_across);
+    let weight = |side: &[&Process]| {
+        let machines = BTreeSet::from_iter(side.iter().map(|peer| peer.addr.ip()));
+        (machines.len(), side.len())
+    };
+    if weight(&across) < weight(&beside)
         && Duration::from_micros(span.for_us) >= 60 * probe_period(mesh)
     {
         findings.fail(
             process,
-            "the larger side of a partition keeps its epochs",
+            "the side of a partition with more machines keeps its epochs",
             String::new(),
         );
     }

@@ -249,6 +249,7 @@ fn scenario(holders: Slot, traffic: Option<Traffic>, plan: FaultPlan) -> Scenari
             replays: Vec::new(),
             sites: Vec::new(),
             subscriptions: Vec::new(),
+            subscribers: Vec::new(),
             turnover: None,
             barred: None,
         },
