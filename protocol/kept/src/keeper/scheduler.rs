@@ -340,7 +340,9 @@ impl Scheduler {
         let mut has_taken = false;
         while !store.budget.has_spent(allowance)
             && self.may_load(turn.now_ms, store.memory_room)
-            && let Some(Reverse((_, position, subqueue))) = heads.pop()
+            && let Some(Reverse((_, _, subqueue))) = heads.pop()
+            // A skipped message of another subqueue may have let an earlier one into this subqueue.
+            && let Some(position) = self.index.first_in(&subqueue)
         {
             if let Some(grant) = self.find_worker(turn, &store.state, position) {
                 self.index.take_from(&subqueue, end);
