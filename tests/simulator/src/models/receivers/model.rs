@@ -424,7 +424,16 @@ impl Checker<'_> {
         } else {
             millis(500)
         };
-        let at = self.released_at(send) + delay;
+        let mut at = self.released_at(send) + delay;
+        // In total order, an observer shares its node's feed, and no receiver is left behind for an observer's sake.
+        if self.plan.load == Load::TotalOrder && view.reader.kind == Kind::Observer {
+            for other in &self.plan.readers {
+                let is_neighbour = other.place == view.reader.place && other.is_awaited();
+                if is_neighbour && other.trouble.start <= at {
+                    at = at.max(other.trouble.end + NOTICED_WITHIN);
+                }
+            }
+        }
         let trouble = &view.reader.trouble;
         if trouble.start <= at {
             at.max(trouble.end + NOTICED_WITHIN)
