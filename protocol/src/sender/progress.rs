@@ -228,13 +228,25 @@ impl Members {
     }
 
     pub(super) fn add_former(&mut self, holder: Holder, member: Progress) {
-        self.former.insert(holder.node, (holder, member));
+        if !self.remembers_later_incarnation(&holder) {
+            self.former.insert(holder.node, (holder, member));
+        }
     }
 
     /// Forgets a node as a former member; returns its progress if it had this very registration.
     pub(super) fn take_former(&mut self, holder: &Holder) -> Option<Progress> {
+        if self.remembers_later_incarnation(holder) {
+            return None;
+        }
         let (former, member) = self.former.remove(&holder.node)?;
         (former == *holder).then_some(member)
+    }
+
+    /// After a partition, a peer that has missed a restart can bring an ended incarnation back for a moment.
+    /// That must not displace what the later incarnation has to be told.
+    fn remembers_later_incarnation(&self, holder: &Holder) -> bool {
+        let former = self.former.get(&holder.node);
+        former.is_some_and(|(former, _)| former.epoch > holder.epoch)
     }
 
     /// Bounds the former members by forgetting those that left first.
