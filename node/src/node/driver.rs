@@ -409,15 +409,16 @@ impl Driver {
         if self.now >= self.memory.due_at {
             self.review_memory();
         }
-        if self.has_silent_peers {
-            self.review_silent_peers();
-        }
         self.check_round_trips();
         if ready.transport_ended {
             self.phase = Phase::Over(ClosedReason::Transport);
         }
         let arrivals_before = self.calls.arrivals;
         self.carry_out();
+        // A peer's silence ends with its incarnation, so its departure has to be known first.
+        if self.has_silent_peers {
+            self.review_silent_peers();
+        }
         // One frame may bring many calls or answers.
         let arrivals = self.calls.arrivals - arrivals_before;
         has_multicasts || small.max(arrivals as usize) >= BUSY_MIN

@@ -294,7 +294,7 @@ impl Dispatcher {
         self.assign_jobs(now);
     }
 
-    /// Removes a client that has left the mesh or failed, and frees the slots that it was just granted. Call [`handle_timeout`](Self::handle_timeout) afterwards.
+    /// Removes a node that has left the mesh or failed, with its workers, and frees the slots that it was just granted. Call [`handle_timeout`](Self::handle_timeout) afterwards.
     pub fn on_departed(&mut self, now: Time, node: NodeId) {
         let client = self.clients.get_mut(&node);
         let unacked = client.map(|own| std::mem::take(&mut own.unacked));
@@ -306,7 +306,7 @@ impl Dispatcher {
                 self.update_worker(id, |worker| worker.on_returned(false));
             }
         }
-        self.remove_client(node);
+        self.remove(node);
     }
 
     /// Removes a node that has no worker any more.

@@ -116,6 +116,18 @@ fn a_worker_is_probed_with_its_grant_and_gets_no_job_while_it_is_silent() {
 }
 
 #[test]
+fn a_silent_worker_that_is_declared_failed_gets_no_job_when_its_silence_ends() {
+    let mut dispatcher = Dispatcher::new();
+    ask(&mut dispatcher, 100, report(1, 0));
+    dispatcher.set_silent(BTreeSet::from([node(100)]));
+    assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 0)])), []);
+    dispatcher.on_departed(NOW, node(100));
+    dispatcher.set_silent(BTreeSet::new());
+    dispatcher.handle_timeout(NOW);
+    assert_eq!(grants(&mut dispatcher), []);
+}
+
+#[test]
 fn jobs_that_are_older_than_the_dispatcher_keep_their_order_and_their_age() {
     let mut dispatcher = Dispatcher::new();
     let clients = vec![node(1), node(2)];
