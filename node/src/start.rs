@@ -177,11 +177,11 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     #[cfg(feature = "canaries")]
     let canary = surroundings.canary();
     let own_clock = surroundings.clock();
-    let has_fixed_port = surroundings.has_fixed_port(listen);
+    let tasks = surroundings.tasks()?;
     let (mut config, witnessed) = surroundings.transport(listen, trust, epoch);
     fit_transport(&mut config, &builder.limits);
     let span = tracing::error_span!("node", %id);
-    let (transport, events) = span.in_scope(|| Transport::bind(config))?;
+    let transport = span.in_scope(|| Transport::bind(config))?;
     let local = transport.local_addr();
     seeds.dial_from(local);
     let addr = own.advertised(local, &mut seeds).instrument(span).await;
@@ -219,12 +219,9 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     if !revocations.is_empty() {
         engine.add_revocations(clock.now(), revocations);
     }
-    let tasks = transport.tasks();
     shared.set_tasks(tasks.clone());
     let network = Network {
         transport,
-        events,
-        has_fixed_port,
         witnessed,
     };
     Driver::new(
@@ -236,7 +233,7 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
         revocation_files,
         lock,
     )
-    .spawn();
+    .spawn(&tasks);
     tasks.spawn(boxed(seeds.follow(Arc::clone(&shared), seed)));
     let span = tracing::error_span!("node", %id);
     let agent = Agent::new(&Core::new(&shared), agent_commands);

@@ -12,16 +12,15 @@ mod strays;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future as _;
 use std::hash::Hasher as _;
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, UdpPoller};
+use quinn_proto::{EcnCodepoint, Transmit};
+use rolecast::simulation::{DatagramSocket, Received};
 use rolecast_membership::Time;
 use siphasher::sip::SipHasher13;
 use tokio::runtime::Handle;
@@ -509,72 +508,46 @@ impl Socket {
     }
 }
 
-impl AsyncUdpSocket for Socket {
-    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(AlwaysWritable)
-    }
-
-    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let segment = transmit.segment_size.unwrap_or(transmit.contents.len());
-        self.network.send(
-            self.addr,
-            transmit.destination,
-            transmit.ecn,
-            transmit.contents,
-            segment,
-        );
-        Ok(())
+impl DatagramSocket for Socket {
+    fn local_addr(&self) -> SocketAddr {
+        self.addr
     }
 
     fn poll_recv(
-        &self,
+        &mut self,
         cx: &mut Context<'_>,
-        bufs: &mut [IoSliceMut<'_>],
-        meta: &mut [RecvMeta],
-    ) -> Poll<io::Result<usize>> {
-        let mut count = 0;
-        let mut slots = bufs.iter_mut().zip(meta);
+        into: &mut Vec<Received>,
+    ) -> Poll<io::Result<()>> {
+        let most = into.len() + READ_MAX;
         let received = self.network.poll_receive(cx, self.addr, |datagram| {
-            let Some((buf, meta)) = slots.next() else {
-                return false;
-            };
-            // A datagram that is longer than the buffer is cut, as by any socket.
-            let len = datagram.bytes.len().min(buf.len());
-            buf[..len].copy_from_slice(&datagram.bytes[..len]);
-            *meta = RecvMeta {
-                addr: datagram.from,
-                len,
-                stride: len,
-                ecn: datagram.ecn,
-                dst_ip: None,
-            };
-            count += 1;
-            true
+            let has_room = into.len() < most;
+            if has_room {
+                into.push(Received {
+                    from: datagram.from,
+                    to: None,
+                    ecn: datagram.ecn,
+                    packet_bytes: datagram.bytes.len(),
+                    contents: datagram.bytes[..].into(),
+                });
+            }
+            has_room
         });
-        received.map(|()| Ok(count))
+        received.map(Ok)
     }
 
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.addr)
+    fn try_send(&mut self, transmit: &Transmit, contents: &[u8]) -> io::Result<()> {
+        let segment = transmit.segment_size.unwrap_or(contents.len());
+        let to = transmit.destination;
+        (self.network).send(self.addr, to, transmit.ecn, contents, segment);
+        Ok(())
     }
 
-    fn max_transmit_segments(&self) -> usize {
+    fn segments_max(&self) -> usize {
         SEGMENTS_MAX
-    }
-
-    fn may_fragment(&self) -> bool {
-        false
-    }
-}
-
-#[derive(Debug)]
-struct AlwaysWritable;
-
-impl UdpPoller for AlwaysWritable {
-    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
     }
 }
 
 /// So many datagrams go out at once, as with segmentation offload on Linux.
-const SEGMENTS_MAX: usize = 10;
+const SEGMENTS_MAX: usize = 64;
+/// The most datagrams of one read.
+const READ_MAX: usize = 32;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast::simulation::{Environment, NodeKey, Socket as NodeSocket, Witness};
+use rolecast::simulation::{Environment, NodeKey, Witness};
 use rolecast_membership::{Epoch, Time};
 
 use crate::clock::Clock;
@@ -144,11 +144,10 @@ impl Start {
     /// What its node takes from outside.
     pub fn environment(&self, network: &Network, witness: Option<Box<dyn Witness>>) -> Environment {
         let key = self.key.clone();
+        let process = self.process.clone();
         Environment {
-            socket: NodeSocket::Abstract {
-                socket: Arc::new(Socket::open(network, self.addr)),
-                runtime: Arc::new(self.process.clone()),
-            },
+            socket: Box::new(Socket::open(network, self.addr)),
+            spawner: Arc::new(move |task| process.spawn_boxed(task)),
             key: Box::new(move |_| key.clone()),
             seeds: Vec::new(),
             epoch: self.epoch,

@@ -2,16 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::io;
-use std::net::UdpSocket;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
-use rolecast::simulation::OwnClock;
+use rolecast::simulation::{Clock as ProcessClock, OwnClock};
 use rolecast_membership::Time;
 use tokio::runtime::Handle;
 
@@ -30,8 +27,6 @@ struct Inner {
     state: AtomicU8,
     tasks: Mutex<Tasks>,
     clock: Mutex<Option<SetClock>>,
-    /// How often the clock was set.
-    set: AtomicU64,
     /// Whether it was set since the driver asked.
     news: AtomicBool,
     /// A moment of the runtime's clock, and the wall clock's milliseconds since 1970 at that moment.
@@ -65,7 +60,6 @@ impl Process {
             state: AtomicU8::new(RUNNING),
             tasks: Mutex::default(),
             clock: Mutex::default(),
-            set: AtomicU64::new(0),
             news: AtomicBool::new(false),
             wall: Mutex::new((now, wall_ms)),
         }))
@@ -86,7 +80,11 @@ impl Process {
 
     /// Starts a task of this process in the main runtime. What that task starts with `tokio::spawn` belongs to no process.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_in(&self.0.main, Box::pin(task));
+        self.spawn_boxed(Box::pin(task));
+    }
+
+    pub(crate) fn spawn_boxed(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        self.spawn_in(&self.0.main, task);
     }
 
     /// Starts a task of this process in the given runtime.
@@ -154,7 +152,6 @@ impl Process {
     /// Its clock runs like this from here on.
     pub fn set_clock(&self, clock: Clock, run_started: Instant) {
         *self.clock() = Some(SetClock { clock, run_started });
-        self.0.set.fetch_add(1, Ordering::Relaxed);
         self.0.news.store(true, Ordering::Relaxed);
         self.wake_all();
     }
@@ -266,8 +263,8 @@ impl Drop for Task {
     }
 }
 
-/// The engine's deadlines are kept by the process's clock.
-impl OwnClock for Process {
+/// The deadlines of the engine and of QUIC are kept by the process's clock.
+impl ProcessClock for Process {
     fn shown(&self, at: tokio::time::Instant) -> tokio::time::Instant {
         Process::shown(self, at.into_std()).into()
     }
@@ -275,7 +272,9 @@ impl OwnClock for Process {
     fn when(&self, shown: tokio::time::Instant) -> tokio::time::Instant {
         Process::when(self, shown.into_std()).into()
     }
+}
 
+impl OwnClock for Process {
     fn was_set(&self) -> bool {
         self.0.news.swap(false, Ordering::Relaxed)
     }
@@ -286,63 +285,10 @@ impl OwnClock for Process {
     }
 }
 
-/// A timer of QUIC's, by the process's clock.
-#[derive(Debug)]
-struct Timer {
-    process: Process,
-    /// When it is due, by that clock.
-    at: Instant,
-    /// How often the clock had been set when it was asked when that is.
-    set: u64,
-    timer: Pin<Box<dyn AsyncTimer>>,
-}
-
-impl AsyncTimer for Timer {
-    fn reset(mut self: Pin<&mut Self>, at: Instant) {
-        self.at = at;
-        self.set = self.process.0.set.load(Ordering::Relaxed);
-        let when = self.process.when(at);
-        self.timer.as_mut().reset(when);
-    }
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if self.set != self.process.0.set.load(Ordering::Relaxed) {
-            let at = self.at;
-            self.as_mut().reset(at);
-        }
-        self.timer.as_mut().poll(cx)
-    }
-}
-
-/// QUIC's tasks, and the transport's and the driver's, are tasks of the process; its timers are tokio's, by the process's clock.
-impl Runtime for Process {
-    fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        let _context = self.0.main.enter();
-        Box::pin(Timer {
-            process: self.clone(),
-            at,
-            set: self.0.set.load(Ordering::Relaxed),
-            timer: TokioRuntime.new_timer(self.when(at)),
-        })
-    }
-
-    fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        self.spawn_in(&self.0.main, future);
-    }
-
-    fn wrap_udp_socket(&self, _: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    fn now(&self) -> Instant {
-        self.shown(now_in(&self.0.main))
-    }
-}
-
 /// What the clock of this runtime shows.
 fn now_in(runtime: &Handle) -> Instant {
     let _context = runtime.enter();
-    TokioRuntime.now()
+    tokio::time::Instant::now().into_std()
 }
 
 /// No deadline is further away.
@@ -381,28 +327,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn timers_follow_the_clock_of_the_process() {
+    async fn deadlines_follow_the_clock_of_the_process() {
         let process = Process::new(0, Handle::current(), 0);
-        let start = TokioRuntime.now();
+        let start = tokio::time::Instant::now().into_std();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let due = |timer: Pin<Box<dyn AsyncTimer>>| async move {
-            let mut timer = timer;
-            std::future::poll_fn(|cx| timer.as_mut().poll(cx)).await;
-            TokioRuntime.now().duration_since(start).as_millis()
-        };
         // As the runtime's, until it is set.
-        assert_eq!(due(process.new_timer(after(1))).await, 1_000);
+        assert_eq!(process.when(after(1)), after(1));
         // A tenth too fast: eleven seconds of its own are ten.
         let mut clock = Clock::default();
         clock.hasten(Time::from_millis(1_000), 100_000);
         process.set_clock(clock, start);
         assert!(OwnClock::was_set(&process) && !OwnClock::was_set(&process));
-        assert_eq!(due(process.new_timer(after(12))).await, 11_000);
-        assert_eq!(process.now(), after(12));
-        // A timer that is set already comes sooner when the clock jumps.
-        let timer = process.new_timer(after(30));
+        assert_eq!(process.when(after(12)), after(11));
+        assert_eq!(process.shown(after(11)), after(12));
+        // A deadline comes sooner when the clock jumps.
         clock.jump(Time::from_millis(11_000), Duration::from_secs(20));
         process.set_clock(clock, start);
-        assert_eq!(due(timer).await, 11_000);
+        assert!(process.when(after(30)) <= after(11));
     }
 }

@@ -4,6 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::socket::DatagramSocket;
+use crate::timers::Clock;
 use crate::trust::Trust;
 
 /// The configuration of a [`Transport`](crate::Transport).
@@ -21,6 +23,8 @@ pub struct TransportConfig {
     ///
     /// TLS keys are drawn from the operating system nevertheless: they change bytes, never lengths or times.
     pub rng_seed: Option<[u8; 32]>,
+    /// The clock of a process with a simulated socket, unless it is the runtime's.
+    pub clock: Option<Arc<dyn Clock>>,
     /// Where QUIC writes its qlog files, if anywhere.
     #[cfg(feature = "qlog")]
     pub qlog: Option<crate::qlog::Qlog>,
@@ -36,6 +40,7 @@ impl TransportConfig {
             instance,
             limits: Limits::default(),
             rng_seed: None,
+            clock: None,
             #[cfg(feature = "qlog")]
             qlog: None,
         }
@@ -49,13 +54,8 @@ pub enum Socket {
     Bind(SocketAddr),
     /// A UDP socket that is bound already.
     Bound(std::net::UdpSocket),
-    /// Anything that carries datagrams, such as a simulated network, and the runtime that goes with it.
-    Abstract {
-        /// The socket.
-        socket: Arc<dyn quinn::AsyncUdpSocket>,
-        /// Runs the tasks of the transport and of QUIC, and QUIC's timers; [`quinn::TokioRuntime`] unless there is a reason.
-        runtime: Arc<dyn quinn::Runtime>,
-    },
+    /// A socket of a simulated network.
+    Simulated(Box<dyn DatagramSocket>),
 }
 
 /// The limits on buffers and handshakes.
@@ -65,13 +65,7 @@ pub struct Limits {
     pub control_frame_bytes_max: usize,
     /// The largest data frame, in bytes.
     pub data_frame_bytes_max: usize,
-    /// Bytes of received data frames that wait for the driver, over all links; beyond it peers are held back.
-    pub data_queue_bytes: usize,
-    /// Bytes of received bulk frames that wait for the driver, over all links; beyond it peers are held back.
-    pub bulk_queue_bytes: usize,
-    /// Bytes of received control frames that wait for the driver, over all links; beyond it peers are held back.
-    pub control_queue_bytes: usize,
-    /// Bytes that QUIC may accept, over all links, before the driver is woken to hear of it; fewer are reported with the next event.
+    /// Bytes that QUIC may accept, over all links, before a poll ends to report them; fewer are reported with the next event.
     pub written_bytes_quiet: usize,
     /// Incoming connections in their handshake; beyond it more are refused.
     pub handshakes_max: usize,
@@ -82,9 +76,6 @@ impl Default for Limits {
         Limits {
             control_frame_bytes_max: 1 << 20,
             data_frame_bytes_max: (16 << 20) + (64 << 10),
-            data_queue_bytes: 2 << 20,
-            bulk_queue_bytes: 2 << 20,
-            control_queue_bytes: 2 << 20,
             written_bytes_quiet: 64 << 10,
             handshakes_max: 256,
         }

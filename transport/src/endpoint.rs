@@ -1,39 +1,48 @@
-//! One UDP socket, its QUIC endpoint, and the links over it.
+//! The transport: its sockets, its connections, and the loop that connects them.
+//!
+//! It has no task and no lock. Everything happens in the calls of its owner, the node's driver:
+//!
+//! 1. [`Transport::poll_recv_many`] empties the sockets into QUIC, fires the timers, and takes frames out of QUIC's buffers.
+//! 2. The driver handles the frames, and queues others.
+//! 3. [`Transport::flush`] hands those to QUIC, and sends its packets.
+//!
+//! In each step the connections take turns, and the work is bounded.
+//! Receiving comes first, because a packet that finds the socket full is lost, while one that is not sent yet only waits.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Instant;
 use std::{fmt, io};
 
-use quinn::{Connecting, Endpoint, Incoming, Runtime};
+use bytes::Bytes;
+use quinn_proto::{ClientConfig, ConnectError, ConnectionHandle, DatagramEvent, Incoming, VarInt};
 use rolecast_membership::NodeId;
-use socket2::{Domain, Protocol, Type};
-use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
-use tokio::time::{Instant, timeout, timeout_at};
-use tracing::Instrument as _;
+use slab::Slab;
 
-use crate::coarse_timers::CoarseTimers;
+use crate::accept::Admission;
 use crate::config::{BindError, Socket, TransportConfig};
-use crate::dials::{Dials, FreshPorts};
-use crate::event::{DialError, Events, TransportEvent};
-use crate::knock::Knocks;
+use crate::connection::{Connection, State};
+use crate::dials::REMEMBERED_MAX;
+use crate::event::{StreamKind, TransportEvent};
+use crate::link::{CloseCode, Link, LinkState, LinkStats};
+use crate::port::Port;
 use crate::problem::{Problem, code};
-use crate::quic::{Settings, enlarge_buffers};
-use crate::receive_first::ReceiveFirst;
-use crate::setup::{AnnouncedLink, Setup};
-use crate::shared::{Executor, Shared, Tasks, lock};
-#[cfg(any(target_os = "linux", target_os = "android"))]
-use crate::socket::SystemSocket;
-use crate::timing::{ANSWER, DRAIN, DRAIN_IN_ORDER, LATE, LINGER, SETUP};
+use crate::quic::Settings;
+use crate::ready::ReadyQueue;
+use crate::setup::{Origin, Setup};
+use crate::shared::Shared;
+use crate::socket::{self, DatagramSocket, Received, SystemSocket};
+use crate::timers::Timers;
+use crate::timing::DRAIN;
 use crate::version::Version;
 
 /// One UDP socket with one QUIC endpoint on it, and at most one link to each node.
 ///
-/// Dropping it closes every link at once; [`Transport::close`] does so in good order.
+/// It makes progress only while it is polled for events.
+/// If it is dropped before [`Transport::close`] has ended, its peers are not told, as in a crash.
 ///
 /// ```
 /// use rolecast_transport::{StreamKind, MeshSecret, NodeKey, Transport, TransportConfig, TransportEvent, Trust};
@@ -45,33 +54,69 @@ use crate::version::Version;
 ///     let trust = Trust::from_secret(&secret, &NodeKey::generate());
 ///     Transport::bind(TransportConfig::new(([127, 0, 0, 1], 0).into(), trust, 1))
 /// };
-/// let (alice, mut to_alice) = start()?;
-/// let (bob, mut to_bob) = start()?;
+/// let mut alice = start()?;
+/// let mut bob = start()?;
 /// alice.dial(bob.local_addr(), Some(bob.node_id()));
 ///
-/// let mut events = Vec::new();
-/// to_alice.recv_many(&mut events, 16).await;
-/// let Some(TransportEvent::LinkUp { link, .. }) = events.pop() else { panic!() };
-/// link.send_frame(StreamKind::Data, "hel".into(), "lo".into());
+/// tokio::spawn(async move {
+///     let mut events = Vec::new();
+///     while alice.recv_many(&mut events, 16).await {
+///         for event in events.drain(..) {
+///             if let TransportEvent::LinkUp { link, .. } = event {
+///                 alice.send_frame(&link, StreamKind::Data, "hel".into(), "lo".into());
+///             }
+///         }
+///     }
+/// });
 ///
+/// let mut events = Vec::new();
 /// while !matches!(events.last(), Some(TransportEvent::Frame { bytes, .. }) if bytes == "hello") {
-///     to_bob.recv_many(&mut events, 16).await;
+///     bob.recv_many(&mut events, 16).await;
 /// }
 /// # Ok(())
 /// # }
 /// ```
 pub struct Transport {
-    shared: Arc<Shared>,
-    endpoint: Endpoint,
-    fresh_ports: FreshPorts,
-    knocks: Arc<Knocks>,
-    settings: Arc<Settings>,
+    shared: Shared,
+    settings: Settings,
     local_addr: SocketAddr,
+    is_simulated: bool,
+    /// The node's own port is [`OWN_PORT`], and the others are fresh ports for dials.
+    ports: Slab<Port>,
+    connections: Slab<Box<Connection>>,
+    timers: Timers,
+    /// The connections that have to be updated.
+    changed: ReadyQueue,
+    /// The links that may have frames to read, for each stream.
+    readable: [ReadyQueue; 3],
+    /// The links with written bytes that have not been reported.
+    unreported: ReadyQueue,
+    unreported_bytes: usize,
+    phase: Phase,
+    received: Vec<Received>,
+    /// The packets of one call to the socket.
+    packets: Vec<u8>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Open,
+    /// The links send what is queued.
+    Closing,
+    /// All connections are closed, and tell the peers that have not noticed.
+    Draining {
+        until: Instant,
+    },
+    /// The sockets are closed.
+    Ended,
+}
+
+/// How many more frames of each stream one poll may return.
+type Quota = [usize; 3];
+
 impl Transport {
-    /// Binds the socket and starts to accept. Must be called inside a tokio runtime.
-    pub fn bind(config: TransportConfig) -> Result<(Transport, Events), BindError> {
+    /// Binds the socket. Must be called inside a tokio runtime.
+    pub fn bind(config: TransportConfig) -> Result<Transport, BindError> {
         Transport::bind_speaking(config, Version::OWN, Version::OWN.alpn())
     }
 
@@ -80,37 +125,42 @@ impl Transport {
         config: TransportConfig,
         version: Version,
         alpn: Vec<Vec<u8>>,
-    ) -> Result<(Transport, Events), BindError> {
-        let runtime = Handle::try_current().map_err(|_| BindError::NoRuntime)?;
-        let settings = Arc::new(Settings::new(&config, alpn).map_err(BindError::Tls)?);
-        let tasks = match &config.socket {
-            Socket::Abstract { runtime, .. } => Executor::Given(runtime.clone()),
-            Socket::Bind(_) | Socket::Bound(_) => Executor::Tokio(runtime),
+    ) -> Result<Transport, BindError> {
+        tokio::runtime::Handle::try_current().map_err(|_| BindError::NoRuntime)?;
+        let settings = Settings::new(&config, alpn).map_err(BindError::Tls)?;
+        let shared = Shared::new(&config, version);
+        let is_simulated = matches!(config.socket, Socket::Simulated(_));
+        let socket: Box<dyn DatagramSocket> = match config.socket {
+            Socket::Simulated(socket) => socket,
+            Socket::Bound(socket) => Box::new(SystemSocket::new(socket)?),
+            Socket::Bind(addr) => {
+                let socket = socket::bind(addr).map_err(|error| BindError::of(addr, error))?;
+                Box::new(SystemSocket::new(socket)?)
+            }
         };
-        let shared = Arc::new(Shared::new(&config, version, Tasks(tasks)));
-        let is_abstract = matches!(config.socket, Socket::Abstract { .. });
-        let (socket, quic_runtime) = open(config.socket, &shared.dials)?;
-        let local_addr = socket.local_addr()?;
-        let fresh_ports = FreshPorts::new((!is_abstract).then_some(local_addr));
-        let endpoint = Endpoint::new_with_abstract_socket(
-            settings.endpoint.clone(),
-            Some(settings.server.clone()),
-            socket,
-            ReceiveFirst::over(quic_runtime),
-        )?;
-        let accept = accept(endpoint.clone(), shared.clone(), settings.clone());
-        // The current span names the node in every log line about its connections.
-        shared.tasks.spawn(accept.in_current_span());
-        let events = Events::new(shared.clone());
-        let transport = Transport {
+        let timers = if is_simulated {
+            Timers::of_simulation(config.clock)
+        } else {
+            Timers::of_system()
+        };
+        let local_addr = socket.local_addr();
+        let port = Port::new(socket, &settings.endpoint, Some(&settings.server));
+        Ok(Transport {
             shared,
-            endpoint,
-            fresh_ports,
-            knocks: Arc::default(),
             settings,
             local_addr,
-        };
-        Ok((transport, events))
+            is_simulated,
+            ports: Slab::from_iter([(OWN_PORT, port)]),
+            connections: Slab::new(),
+            timers,
+            changed: ReadyQueue::default(),
+            readable: Default::default(),
+            unreported: ReadyQueue::default(),
+            unreported_bytes: 0,
+            phase: Phase::Open,
+            received: Vec::new(),
+            packets: Vec::new(),
+        })
     }
 
     /// The address that the socket is bound to.
@@ -130,60 +180,195 @@ impl Transport {
     /// The outcome is a `LinkUp` or a `DialFailed` event, at once if the system has no route, after five seconds at the latest if there is no answer, and after twenty if there is one.
     /// There is neither if the attempt ended because there is, or is just coming up, another connection to the same node, or if a dial to this address was already in progress.
     /// After repeated dials without an answer, every other attempt comes from a fresh port.
-    pub fn dial(&self, addr: SocketAddr, expected: Option<NodeId>) {
+    pub fn dial(&mut self, addr: SocketAddr, expected: Option<NodeId>) {
         let Some(begun) = self.shared.dials.begin(addr) else {
             return;
         };
-        let known = lock(&self.shared.packet_sizes).of(addr);
-        let config = self.settings.dialling(addr, known);
-        let fresh = begun.from_fresh_port.then(|| {
-            self.fresh_ports
-                .for_dial(addr, &self.settings.endpoint, &self.shared.dials)
-        });
-        let endpoint = fresh.flatten().unwrap_or_else(|| self.endpoint.clone());
-        let connecting = endpoint
-            .connect_with(config, addr, &self.shared.trust.server_name())
-            .map_err(|error| Problem::Unreachable(error.to_string()));
-        let to = Remote {
-            addr,
-            expected,
-            no_route: Some(begun.no_route),
-        };
-        let dial = dial(self.shared.clone(), connecting, to);
-        self.shared.tasks.spawn(dial.in_current_span());
+        let config = (self.settings).dialling(addr, self.shared.packet_sizes.of(addr));
+        let fresh = begun.from_fresh_port.then(|| self.fresh_port_for(addr));
+        let port = fresh.flatten().unwrap_or(OWN_PORT);
+        self.connect(port, config, addr, Origin::Dial { expected });
     }
 
     /// Tries for half a second to reach any node at this address, even while a dial to it is in progress.
     ///
-    /// The outcome is a `LinkUp` or a `KnockAnswered` event. A failure is not reported.
-    pub fn knock(&self, addr: SocketAddr) {
-        let Some(knock) = self.knocks.begin(addr) else {
-            return;
-        };
-        let config = self.settings.knocking(addr);
-        let name = self.shared.trust.server_name();
-        if let Ok(connecting) = self.endpoint.connect_with(config, addr, &name) {
-            let knock = knock.run(self.shared.clone(), connecting);
-            self.shared.tasks.spawn(knock.in_current_span());
+    /// A dial repeats its first packet after one second and after three, so it is slow to find a node that starts meanwhile.
+    /// The outcome of a knock is a `LinkUp` or a `KnockAnswered` event. A failure is not reported.
+    pub fn knock(&mut self, addr: SocketAddr) {
+        if self.shared.dials.begin_knock(addr) {
+            self.connect(OWN_PORT, self.settings.knocking(addr), addr, Origin::Knock);
         }
     }
 
-    /// Closes a link if its credential is revoked or has expired, or if its CA is not trusted any more.
-    pub fn review(&self, link: &crate::Link) {
-        link.review(&self.shared.trust);
-    }
-
-    /// The executor of the transport's tasks, which the driver may use too.
-    #[must_use]
-    pub fn tasks(&self) -> Tasks {
-        self.shared.tasks.clone()
-    }
-
-    /// Hands the frames that were queued by [`Link::queue_frame`](crate::Link::queue_frame) to QUIC.
+    /// Queues one frame, whose bytes are `head` followed by `body`; the peer gets them joined.
     ///
-    /// Whatever QUIC does not accept at once is sent later without another call.
-    pub fn flush(&self) {
-        self.shared.flush();
+    /// Frames of one stream arrive in order.
+    /// The caller bounds what it hands in, by [`Written`](TransportEvent::Written) for data and bulk.
+    /// A frame larger than the peer's limit for its stream makes the peer close the link.
+    pub fn send_frame(&mut self, link: &Link, stream_kind: StreamKind, head: Bytes, body: Bytes) {
+        self.change(link, |state, _| state.queue_frame(stream_kind, head, body));
+    }
+
+    /// Queues a datagram, which may get lost.
+    pub fn send_datagram(&mut self, link: &Link, bytes: Bytes) {
+        // One that is larger than the path takes is lost like any other.
+        self.change(link, |_, quic| drop(quic.datagrams().send(bytes, true)));
+    }
+
+    /// Closes a link with a reason for the peer's log, once what was queued before has arrived there, or one second has passed.
+    ///
+    /// `LinkDown` with [`LinkEnd::ClosedHere`](crate::LinkEnd::ClosedHere) follows. Further calls have no effect.
+    pub fn close_link(&mut self, link: &Link, code: CloseCode, reason: &str) {
+        let now = self.timers.now();
+        let code = VarInt::from(code.0);
+        self.change(link, |state, _| state.close_when_flushed(now, code, reason));
+    }
+
+    /// Closes a link if its credential is revoked or has expired, or if its CA is not trusted any more.
+    pub fn review(&mut self, link: &Link) {
+        let now = self.timers.now();
+        let trust = self.shared.trust.clone();
+        self.change(link, |state, quic| state.review(quic, now, &trust));
+    }
+
+    /// A link's current statistics, which are zero after its end.
+    #[must_use]
+    pub fn stats(&self, link: &Link) -> LinkStats {
+        let connection = self.connections.get(link.slot).filter(
+            |connection| matches!(&connection.state, State::Link(state) if state.link.id == link.id),
+        );
+        let stats = connection.map(|connection| connection.quic.stats());
+        stats.map_or_else(LinkStats::default, |stats| LinkStats {
+            rtt: stats.path.rtt,
+            bytes_sent: stats.udp_tx.bytes,
+            packets_sent: stats.path.sent_packets,
+            packets_lost: stats.path.lost_packets,
+            mtu: stats.path.current_mtu,
+        })
+    }
+
+    /// Begins to close every link as [`Transport::close_link`] does, and gives up all other connections.
+    ///
+    /// When the peers know, and after a second and a half at the latest, the socket is closed and the events end.
+    pub fn close(&mut self, reason: &str) {
+        if self.phase != Phase::Open {
+            return;
+        }
+        self.phase = Phase::Closing;
+        let now = self.timers.now();
+        for (slot, connection) in &mut self.connections {
+            match &mut connection.state {
+                State::Link(link) => link.close_when_flushed(now, code::CLOSING, reason),
+                State::Setup(setup) => {
+                    setup.fail(
+                        &mut connection.quic,
+                        now,
+                        &mut self.shared,
+                        Problem::Closing,
+                    );
+                    connection.state = State::Ended;
+                }
+                State::Ended => {}
+            }
+            self.changed.push(slot);
+        }
+    }
+
+    /// Sends what is queued, up to a bound. The polls for events send the rest.
+    pub fn flush(&mut self) {
+        if self.changed.is_empty() && !self.has_sender() {
+            return;
+        }
+        let mut now = self.timers.now();
+        self.update_changed(now);
+        for (_, port) in &mut self.ports {
+            let mut cost = 0;
+            while cost < SENT_BYTES_MAX
+                && let Some(slot) = port.next_sender()
+            {
+                let connection = &mut self.connections[slot];
+                let fitting = BURST_BYTES_MAX / usize::from(connection.quic.current_mtu());
+                let count = port.socket.segments_max().min(fitting);
+                self.packets.clear();
+                if let Some(transmit) = connection.quic.poll_transmit(now, count, &mut self.packets)
+                {
+                    cost += transmit.size.max(CALL_COST_BYTES);
+                    let sent = port.send(transmit, &self.packets);
+                    if let (Err(error), State::Setup(setup)) = (sent, &mut connection.state)
+                        && is_no_route(&error)
+                    {
+                        setup.on_no_route(error.to_string());
+                        self.changed.push(slot);
+                    }
+                    port.sendable.push(slot);
+                    now = self.timers.now();
+                } else if connection.quic.is_drained() {
+                    // QUIC ends a connection whose keys are used up.
+                    self.changed.push(slot);
+                }
+                let deadline = connection.deadline(now, &self.timers);
+                self.timers.advance(slot, deadline);
+            }
+        }
+    }
+
+    /// Waits until something has happened, and appends it.
+    ///
+    /// Urgent events come first, then about `data_frames_max` data frames at most, then a few bulk frames.
+    /// A link's `LinkUp` precedes all its other events.
+    /// Frames that are not taken hold their senders back through QUIC's flow control.
+    ///
+    /// Returns `false`, with nothing appended, when the transport has been closed or its socket has failed.
+    /// Cancel safe: nothing is lost when the future is dropped.
+    pub async fn recv_many(
+        &mut self,
+        into: &mut Vec<TransportEvent>,
+        data_frames_max: usize,
+    ) -> bool {
+        poll_fn(|cx| self.poll_recv_many(cx, into, data_frames_max)).await
+    }
+
+    /// As [`Transport::recv_many`], for callers that poll.
+    ///
+    /// If there are events, nothing is sent, so that the caller's answers can share packets with QUIC's acknowledgements.
+    /// The caller then has to call [`Transport::flush`] soon, or poll until there are none.
+    pub fn poll_recv_many(
+        &mut self,
+        cx: &mut Context<'_>,
+        into: &mut Vec<TransportEvent>,
+        data_frames_max: usize,
+    ) -> Poll<bool> {
+        let before = into.len();
+        let bulk_frames_max = data_frames_max.min(BULK_FRAMES_MAX);
+        let mut quota = [CONTROL_FRAMES_MAX, data_frames_max, bulk_frames_max];
+        let mut has_more = self.receive(cx, &mut quota, into);
+        self.poll_unsent(cx);
+        let now = self.timers.now();
+        while let Some(slot) = self.timers.take_due(now) {
+            self.connections[slot].quic.handle_timeout(now);
+            self.changed.push(slot);
+        }
+        self.read_links(now, &mut quota, into);
+        if into.len() == before {
+            self.flush();
+        }
+        if into.len() > before || self.unreported_bytes >= self.shared.limits.written_bytes_quiet {
+            self.report_written(into);
+        }
+        if into.len() > before {
+            return Poll::Ready(true);
+        }
+        self.review_phase(now);
+        if self.phase == Phase::Ended {
+            return Poll::Ready(false);
+        }
+        // The flush may have filled a socket.
+        has_more |= self.poll_unsent(cx);
+        if has_more || self.has_work(&quota) || self.poll_timer(cx, now).is_ready() {
+            // Unlike a plain wake-up, this lets the runtime poll the sockets first, and wakes no other thread.
+            let _ = pin!(tokio::task::yield_now()).poll(cx);
+        }
+        Poll::Pending
     }
 
     #[cfg(test)]
@@ -191,35 +376,337 @@ impl Transport {
         !self.shared.dials.are_over()
     }
 
-    /// Closes every link as [`Link::close`](crate::Link::close) does, tells peers why, and waits until they know or three seconds have passed.
-    ///
-    /// [`Events`] then ends after its last event.
-    pub async fn close(&self, reason: &str) {
-        for link in self.shared.stop() {
-            link.close_when_flushed(code::CLOSING, reason);
+    /// Changes a link, unless it has ended.
+    fn change(
+        &mut self,
+        link: &Link,
+        change: impl FnOnce(&mut LinkState, &mut quinn_proto::Connection),
+    ) {
+        if let Some(connection) = self.connections.get_mut(link.slot)
+            && let State::Link(state) = &mut connection.state
+            && state.link.id == link.id
+        {
+            change(state, &mut connection.quic);
+            self.changed.push(link.slot);
         }
-        let mut writers = self.shared.writers.subscribe();
-        let gone = writers.wait_for(|writers| *writers == 0);
-        let in_order = timeout(LINGER, gone).await.is_ok();
-        self.endpoint.close(code::CLOSING, reason.as_bytes());
-        self.fresh_ports.close(code::CLOSING, reason.as_bytes());
-        let patience = if in_order { DRAIN_IN_ORDER } else { DRAIN };
-        let idle = async {
-            self.endpoint.wait_idle().await;
-            self.fresh_ports.wait_idle().await;
-        };
-        let drained = timeout(patience, idle).await.is_ok();
-        tracing::debug!(in_order, drained, "transport closed");
-        self.shared.queue.close();
     }
-}
 
-impl Drop for Transport {
-    fn drop(&mut self) {
-        let reason = b"the node is gone";
-        self.endpoint.close(code::CLOSING, reason);
-        self.fresh_ports.close(code::CLOSING, reason);
-        self.shared.queue.close();
+    /// A port that has not dialled this address, and is not the node's own.
+    fn fresh_port_for(&mut self, addr: SocketAddr) -> Option<usize> {
+        if self.is_simulated || self.phase != Phase::Open {
+            return None;
+        }
+        for (index, port) in &mut self.ports {
+            if index != OWN_PORT && port.dialled.len() < REMEMBERED_MAX && port.dialled.insert(addr)
+            {
+                return Some(index);
+            }
+        }
+        let socket = socket::bind(SocketAddr::new(self.local_addr.ip(), 0))
+            .and_then(SystemSocket::new)
+            .inspect_err(|error| tracing::debug!(%error, "there is no fresh port"))
+            .ok()?;
+        let mut port = Port::new(Box::new(socket), &self.settings.endpoint, None);
+        port.dialled.insert(addr);
+        Some(self.ports.insert(port))
+    }
+
+    fn connect(&mut self, port: usize, config: ClientConfig, addr: SocketAddr, origin: Origin) {
+        if self.phase != Phase::Open {
+            return origin.fail(addr, &Problem::Closing, &mut self.shared);
+        }
+        let now = self.timers.now();
+        let name = self.shared.trust.server_name();
+        let endpoint = &mut self.ports[port].endpoint;
+        let connected = match (addr, self.local_addr) {
+            (SocketAddr::V6(_), SocketAddr::V4(_)) => Err(ConnectError::InvalidRemoteAddress(addr)),
+            (SocketAddr::V4(addr), SocketAddr::V6(_)) => {
+                let mapped = (addr.ip().to_ipv6_mapped(), addr.port());
+                endpoint.connect(now, config, mapped.into(), &name)
+            }
+            _ => endpoint.connect(now, config, addr, &name),
+        };
+        match connected {
+            Ok((handle, quic)) => self.add(port, handle, quic, Setup::new(origin, addr, now)),
+            Err(error) => {
+                let problem = Problem::Unreachable(error.to_string());
+                origin.fail(addr, &problem, &mut self.shared);
+            }
+        }
+    }
+
+    fn accept(&mut self, now: Instant, incoming: Incoming) {
+        let port = &mut self.ports[OWN_PORT];
+        // A process with a credential only dials.
+        if self.shared.trust.may().is_guest() {
+            return port.endpoint.ignore(incoming);
+        }
+        // A dual-stack socket reports IPv4 peers with mapped IPv6 addresses.
+        let mut addr = incoming.remote_address();
+        addr.set_ip(addr.ip().to_canonical());
+        let most = match self.phase {
+            Phase::Open => self.shared.limits.handshakes_max,
+            _ => 0,
+        };
+        let is_validated = incoming.remote_address_validated();
+        let buffer = &mut self.packets;
+        let response = match self.shared.handshakes.admit(addr.ip(), is_validated, most) {
+            Admission::Refuse => Some(port.endpoint.refuse(incoming, buffer)),
+            Admission::Retry => {
+                let retry = port.endpoint.retry(incoming, buffer);
+                Some(retry.expect("an address that is not validated has had no retry"))
+            }
+            Admission::Accept { patience } => {
+                let origin = Origin::Incoming { patience };
+                let known = self.shared.packet_sizes.of(addr);
+                let config = Arc::new(self.settings.answering(addr, known));
+                match port.endpoint.accept(incoming, now, buffer, Some(config)) {
+                    Ok((handle, quic)) => {
+                        return self.add(OWN_PORT, handle, quic, Setup::new(origin, addr, now));
+                    }
+                    Err(error) => {
+                        origin.fail(addr, &error.cause.into(), &mut self.shared);
+                        error.response
+                    }
+                }
+            }
+        };
+        if let Some(transmit) = response {
+            port.respond(&transmit, buffer);
+        }
+    }
+
+    fn add(
+        &mut self,
+        port: usize,
+        handle: ConnectionHandle,
+        quic: quinn_proto::Connection,
+        setup: Setup,
+    ) {
+        let slot = self.connections.insert(Box::new(Connection {
+            quic,
+            port,
+            handle,
+            state: State::Setup(Box::new(setup)),
+        }));
+        self.ports[port].add(handle, slot);
+        self.changed.push(slot);
+    }
+
+    /// Hands the packets that have arrived to QUIC, up to a bound. Returns whether more may be waiting.
+    fn receive(
+        &mut self,
+        cx: &mut Context<'_>,
+        quota: &mut Quota,
+        into: &mut Vec<TransportEvent>,
+    ) -> bool {
+        let mut received = std::mem::take(&mut self.received);
+        let mut has_more = false;
+        for index in 0..self.ports.capacity() {
+            let mut cost = 0;
+            while let Some(port) = self.ports.get_mut(index).filter(|port| !port.is_broken) {
+                if cost >= RECEIVED_BYTES_MAX {
+                    has_more = true;
+                    break;
+                }
+                let Poll::Ready(outcome) = port.socket.poll_recv(cx, &mut received) else {
+                    break;
+                };
+                if let Err(error) = outcome {
+                    tracing::error!(%error, "the UDP socket cannot be read");
+                    port.is_broken = true;
+                }
+                let now = self.timers.now();
+                for datagram in received.drain(..) {
+                    cost += datagram.contents.len().max(CALL_COST_BYTES);
+                    self.on_datagram(index, now, datagram);
+                }
+                // The frames are taken while their packets are still in the processor's cache.
+                self.read_links(now, quota, into);
+            }
+        }
+        self.received = received;
+        has_more
+    }
+
+    fn on_datagram(&mut self, index: usize, now: Instant, mut datagram: Received) {
+        while !datagram.contents.is_empty() {
+            let length = datagram.packet_bytes.min(datagram.contents.len());
+            let packet = datagram.contents.split_to(length);
+            let Received { from, to, ecn, .. } = datagram;
+            let port = &mut self.ports[index];
+            self.packets.clear();
+            match (port.endpoint).handle(now, from, to, ecn, packet, &mut self.packets) {
+                Some(DatagramEvent::ConnectionEvent(handle, event)) => {
+                    let slot = port.slot_of(handle);
+                    self.connections[slot].quic.handle_event(event);
+                    self.changed.push(slot);
+                }
+                Some(DatagramEvent::NewConnection(incoming)) => self.accept(now, incoming),
+                Some(DatagramEvent::Response(transmit)) => port.respond(&transmit, &self.packets),
+                None => {}
+            }
+        }
+    }
+
+    fn update_changed(&mut self, now: Instant) {
+        while let Some(slot) = self.changed.pop() {
+            let Some(connection) = self.connections.get_mut(slot) else {
+                continue;
+            };
+            let port = &mut self.ports[connection.port];
+            let replaced = connection.update(slot, now, &mut port.endpoint, &mut self.shared);
+            if connection.is_over() {
+                self.remove(slot);
+                continue;
+            }
+            if !connection.quic.is_drained() {
+                port.sendable.push(slot);
+            }
+            let deadline = connection.deadline(now, &self.timers);
+            self.timers.advance(slot, deadline);
+            if let State::Link(link) = &mut connection.state {
+                queue_readable(link, &mut self.readable);
+                let written = std::mem::take(&mut link.newly_written);
+                if written > 0 {
+                    self.unreported_bytes += written;
+                    self.unreported.push(slot);
+                }
+            }
+            if let Some(replaced) = replaced
+                && let Connection {
+                    quic,
+                    state: State::Link(link),
+                    ..
+                } = &mut *self.connections[replaced]
+            {
+                link.close_replaced(quic, now);
+                self.changed.push(replaced);
+            }
+        }
+    }
+
+    fn remove(&mut self, slot: usize) {
+        let index = self.connections.remove(slot).port;
+        self.timers.set(slot, None);
+        let port = &mut self.ports[index];
+        port.connections -= 1;
+        port.sendable.remove(slot);
+        if index != OWN_PORT && port.connections == 0 {
+            self.ports.remove(index);
+        }
+    }
+
+    /// Appends the outcomes of handshakes, and gives each readable stream one turn while the quota lasts.
+    fn read_links(&mut self, now: Instant, quota: &mut Quota, into: &mut Vec<TransportEvent>) {
+        self.update_changed(now);
+        into.append(&mut self.shared.events);
+        for (kind, quota) in StreamKind::ALL.into_iter().zip(quota) {
+            for _ in 0..self.readable[kind as usize].len() {
+                if *quota == 0 {
+                    break;
+                }
+                let slot = self.readable[kind as usize].pop();
+                let slot = slot.expect("the queue is as long as this loop");
+                let before = into.len();
+                self.read_link(slot, now, kind, *quota, into);
+                *quota = quota.saturating_sub(into.len() - before);
+            }
+        }
+    }
+
+    fn read_link(
+        &mut self,
+        slot: usize,
+        now: Instant,
+        kind: StreamKind,
+        frames_max: usize,
+        into: &mut Vec<TransportEvent>,
+    ) {
+        let Some(connection) = self.connections.get_mut(slot) else {
+            return;
+        };
+        let State::Link(link) = &mut connection.state else {
+            return;
+        };
+        link.read(&mut connection.quic, now, kind, frames_max, into);
+        if let Some(end) = link.end(&connection.quic, now, &mut self.shared) {
+            into.push(end);
+            connection.state = State::Ended;
+            self.changed.push(slot);
+        } else {
+            queue_readable(link, &mut self.readable);
+            // The read may have opened the peer's window, or have found the end of the streams.
+            self.ports[connection.port].sendable.push(slot);
+        }
+    }
+
+    fn report_written(&mut self, into: &mut Vec<TransportEvent>) {
+        self.unreported_bytes = 0;
+        while let Some(slot) = self.unreported.pop() {
+            let state = self.connections.get_mut(slot).map(|own| &mut own.state);
+            let Some(State::Link(link)) = state else {
+                continue;
+            };
+            for stream_kind in [StreamKind::Data, StreamKind::Bulk] {
+                let bytes = std::mem::take(&mut link.written[stream_kind as usize]);
+                if bytes > 0 {
+                    into.push(TransportEvent::Written {
+                        id: link.link.id,
+                        stream_kind,
+                        bytes,
+                    });
+                }
+            }
+        }
+    }
+
+    /// Sends the packets for which a socket had no room. Returns whether it has tried.
+    fn poll_unsent(&mut self, cx: &mut Context<'_>) -> bool {
+        let ports = self.ports.iter_mut();
+        ports.fold(false, |any, (_, port)| {
+            port.poll_unsent(cx).is_ready() || any
+        })
+    }
+
+    fn has_sender(&self) -> bool {
+        self.ports.iter().any(|(_, port)| port.has_sender())
+    }
+
+    fn has_work(&self, quota: &Quota) -> bool {
+        let mut streams = self.readable.iter().zip(quota);
+        streams.any(|(readable, quota)| !readable.is_empty() && *quota > 0)
+            || !self.changed.is_empty()
+            || !self.shared.events.is_empty()
+            || self.has_sender()
+    }
+
+    fn review_phase(&mut self, now: Instant) {
+        if self.phase == Phase::Closing && self.shared.peers.is_empty() {
+            self.phase = Phase::Draining { until: now + DRAIN };
+        }
+        let is_drained = |until| self.connections.is_empty() || until <= now;
+        if matches!(self.phase, Phase::Draining { until } if is_drained(until))
+            || self.ports.get(OWN_PORT).is_some_and(|port| port.is_broken)
+        {
+            self.phase = Phase::Ended;
+            self.ports.clear();
+            self.connections.clear();
+            self.timers = Timers::default();
+        }
+    }
+
+    fn poll_timer(&mut self, cx: &mut Context<'_>, now: Instant) -> Poll<()> {
+        let first =
+            (self.timers).first(|timers, slot| self.connections[slot].deadline(now, timers));
+        let drained = match self.phase {
+            Phase::Draining { until } => Some(until),
+            _ => None,
+        };
+        match first.into_iter().chain(drained).min() {
+            Some(at) => self.timers.poll_until(cx, at),
+            None => Poll::Pending,
+        }
     }
 }
 
@@ -232,300 +719,29 @@ impl fmt::Debug for Transport {
     }
 }
 
-/// A socket and the runtime that goes with it.
-pub(crate) type Opened = (Arc<dyn quinn::AsyncUdpSocket>, Arc<dyn Runtime>);
-
-fn open(socket: Socket, dials: &Arc<Dials>) -> Result<Opened, BindError> {
-    let socket = match socket {
-        Socket::Abstract { socket, runtime } => return Ok((socket, runtime)),
-        Socket::Bound(socket) => socket,
-        Socket::Bind(addr) => bind(addr).map_err(|error| BindError::of(addr, error))?,
-    };
-    Ok(system(socket, dials)?)
-}
-
-/// Wraps a system socket, which reports addresses without a route to `dials`.
-#[cfg_attr(
-    not(any(target_os = "linux", target_os = "android")),
-    expect(unused_variables, reason = "quinn's sockets do not tell")
-)]
-pub(crate) fn system(socket: UdpSocket, dials: &Arc<Dials>) -> io::Result<Opened> {
-    enlarge_buffers(&socket)?;
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    let socket = SystemSocket::over(socket, dials.clone())?;
-    #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    let socket = quinn::TokioRuntime.wrap_udp_socket(socket)?;
-    Ok((socket, Arc::new(CoarseTimers::new())))
-}
-
-/// Binds a socket; on the unspecified IPv6 address it accepts IPv4 too, which is not the default on every system.
-pub(crate) fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
-    if addr.is_ipv4() {
-        return UdpSocket::bind(addr);
-    }
-    let socket = socket2::Socket::new(Domain::IPV6, Type::DGRAM, Some(Protocol::UDP))?;
-    if addr.ip().is_unspecified() {
-        // Some systems do not support dual-stack sockets.
-        let _ = socket.set_only_v6(false);
-    }
-    socket.bind(&addr.into())?;
-    Ok(socket.into())
-}
-
-/// Accepts incoming connections until the endpoint is closed.
-async fn accept(endpoint: Endpoint, shared: Arc<Shared>, settings: Arc<Settings>) {
-    let most = shared.limits.handshakes_max;
-    let handshakes = Arc::new(Semaphore::new(most));
-    let guests = Arc::new(Guests::default());
-    // A process with a credential only dials.
-    let is_deaf = shared.trust.may().is_guest();
-    while let Some(incoming) = endpoint.accept().await {
-        if is_deaf {
-            incoming.ignore();
-            continue;
-        }
-        let Ok(permit) = handshakes.clone().try_acquire_owned() else {
-            incoming.refuse();
-            continue;
-        };
-        // Under load, a dialler has to validate its address with one more round trip.
-        let crowded = handshakes.available_permits() < most / 2;
-        if crowded && !incoming.remote_address_validated() {
-            let _ = incoming.retry();
-            continue;
-        }
-        // Many connections from one network must not lock the others out.
-        let most_of_one = if crowded { (most / 8).max(1) } else { most };
-        let addr = canonical(incoming.remote_address()).ip();
-        let Some(guest) = guests.admit(addr, most_of_one) else {
-            incoming.refuse();
-            continue;
-        };
-        let tasks = shared.tasks.clone();
-        let shared = shared.clone();
-        let settings = settings.clone();
-        // Slow handshakes must not lock other diallers out.
-        let patience = if crowded { ANSWER } else { SETUP };
-        let answer = async move {
-            let announced = answer(&shared, incoming, &settings, patience).await;
-            drop((permit, guest));
-            if let Some(announced) = announced {
-                announced.start();
-            }
-        };
-        tasks.spawn(answer.in_current_span());
-    }
-    if !shared.closing.load(Ordering::Relaxed) {
-        // The socket cannot be read any more, and the driver has to learn of it.
-        shared.queue.close();
-    }
-}
-
-/// Runs the handshake of an incoming connection, and reports a refusal.
-async fn answer(
-    shared: &Arc<Shared>,
-    incoming: Incoming,
-    settings: &Settings,
-    patience: Duration,
-) -> Option<AnnouncedLink> {
-    let addr = canonical(incoming.remote_address());
-    let known = lock(&shared.packet_sizes).of(addr);
-    let config = Arc::new(settings.answering(addr, known));
-    let connecting = incoming.accept_with(config).map_err(Problem::from);
-    let from = Remote {
-        addr,
-        expected: None,
-        no_route: None,
-    };
-    match shake_hands(shared, connecting, from, patience).await {
-        Ok(announced) => announced,
-        Err(problem) => {
-            match problem.as_refusal() {
-                Some(why) => {
-                    // Each process and each attempt may come from another port.
-                    let host = SocketAddr::new(addr.ip(), 0);
-                    if shared.refusals.one_more(host, &why.to_string()) {
-                        tracing::warn!(%addr, %why, "incoming connection refused");
-                    } else {
-                        tracing::debug!(%addr, %why, "incoming connection refused");
-                    }
-                    shared
-                        .queue
-                        .push_minor(TransportEvent::Refused { addr, why });
-                }
-                None => tracing::debug!(%addr, ?problem, "incoming connection given up"),
-            }
-            None
+fn queue_readable(link: &mut LinkState, queues: &mut [ReadyQueue; 3]) {
+    for (is_readable, queue) in std::mem::take(&mut link.readable).into_iter().zip(queues) {
+        if is_readable {
+            queue.push(link.link.slot);
         }
     }
 }
 
-/// Runs one dial to its outcome.
-async fn dial(shared: Arc<Shared>, connecting: Result<Connecting, Problem>, to: Remote) {
-    let addr = to.addr;
-    let outcome = shake_hands(&shared, connecting, to, SETUP).await;
-    let answered = !matches!(outcome, Err(Problem::TimedOut));
-    shared.dials.end(addr, answered);
-    match outcome {
-        Ok(Some(announced)) => announced.start(),
-        Ok(None) => tracing::debug!(%addr, "dial ended: there is another connection to that node"),
-        Err(problem) => {
-            let why = match problem.as_dial_error() {
-                DialError::AnotherMesh if shared.trust.may().is_guest() => {
-                    DialError::RefusedByPeer(
-                        "the credential is of another mesh or of a retired secret".to_owned(),
-                    )
-                }
-                // TLS's own words change with every second, and speak of a certificate.
-                DialError::RefusedByPeer(why)
-                    if shared.trust.may().is_guest() && why.starts_with("it has expired") =>
-                {
-                    DialError::RefusedByPeer(
-                        "the credential has expired, by that node's clock".to_owned(),
-                    )
-                }
-                why => why,
-            };
-            log_failed_dial(&shared, addr, &why);
-            shared.queue.push(TransportEvent::DialFailed { addr, why });
-        }
-    }
+fn is_no_route(error: &io::Error) -> bool {
+    use io::ErrorKind::{HostUnreachable, NetworkUnreachable};
+    matches!(error.kind(), HostUnreachable | NetworkUnreachable)
 }
 
-/// Logs a permanent failure as a rate-limited warning, and a peer that is merely absent at debug level.
-fn log_failed_dial(shared: &Shared, addr: SocketAddr, why: &DialError) {
-    let lasts = matches!(
-        why,
-        DialError::AnotherMesh
-            | DialError::RefusedByPeer(_)
-            | DialError::CertificateRefused(_)
-            | DialError::Version(_)
-            | DialError::DuplicateIdentity
-            | DialError::Violation(_)
-    );
-    if lasts && shared.obstacles.one_more(addr, &why.to_string()) {
-        tracing::warn!(%addr, %why, "dial failed");
-    } else {
-        tracing::debug!(%addr, %why, "dial failed");
-    }
-}
-
-/// The other end of a handshake.
-struct Remote {
-    addr: SocketAddr,
-    /// The id that the peer must have, if it is known.
-    expected: Option<NodeId>,
-    /// The channel that reports a missing route, if this end dials.
-    no_route: Option<oneshot::Receiver<String>>,
-}
-
-async fn shake_hands(
-    shared: &Arc<Shared>,
-    connecting: Result<Connecting, Problem>,
-    Remote {
-        addr,
-        expected,
-        no_route,
-    }: Remote,
-    patience: Duration,
-) -> Result<Option<AnnouncedLink>, Problem> {
-    let started = Instant::now();
-    let deadline = started + patience;
-    let mut connecting = connecting?;
-    let dialled = no_route.is_some();
-    let no_route = async {
-        match no_route {
-            Some(no_route) => no_route.await.ok(),
-            None => None,
-        }
-    };
-    let answer = timeout_at(started + ANSWER, connecting.handshake_data());
-    let answered = tokio::select! {
-        biased;
-        answer = answer => answer.is_ok(),
-        Some(why) = no_route => return Err(Problem::NoRoute(why)),
-    };
-    let connected = if answered {
-        timeout_at(deadline, connecting).await.ok()
-    } else {
-        None
-    };
-    if connected.is_none() || started.elapsed() >= LATE {
-        lock(&shared.packet_sizes).forget(addr);
-    }
-    let connection = connected.ok_or(Problem::TimedOut)??;
-    let setup = Setup {
-        shared: shared.clone(),
-        connection,
-        addr,
-        dialled,
-    };
-    setup.run(expected, deadline).await
-}
-
-/// A dual-stack socket reports IPv4 peers with mapped IPv6 addresses; this converts them back.
-fn canonical(addr: SocketAddr) -> SocketAddr {
-    SocketAddr::new(addr.ip().to_canonical(), addr.port())
-}
-
-/// The handshakes in progress, counted by source network, so that one network cannot lock the others out.
-#[derive(Default)]
-pub(crate) struct Guests(Mutex<BTreeMap<IpAddr, usize>>);
-
-/// One handshake, which is counted until this is dropped.
-pub(crate) struct Guest {
-    guests: Arc<Guests>,
-    from: IpAddr,
-}
-
-impl Guests {
-    /// Admits a handshake, unless `most` from the same network are in progress.
-    pub(crate) fn admit(self: &Arc<Self>, addr: IpAddr, most: usize) -> Option<Guest> {
-        let from = match addr {
-            IpAddr::V4(_) => addr,
-            // A host with one IPv6 address usually has the whole /64.
-            IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),
-        };
-        let mut guests = lock(&self.0);
-        let count = guests.entry(from).or_default();
-        if *count >= most {
-            return None;
-        }
-        *count += 1;
-        drop(guests);
-        let guests = Arc::clone(self);
-        Some(Guest { guests, from })
-    }
-}
-
-impl Drop for Guest {
-    fn drop(&mut self) {
-        let mut guests = lock(&self.guests.0);
-        if let Entry::Occupied(mut count) = guests.entry(self.from) {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_network_has_no_more_than_its_share_until_a_handshake_ends() {
-        let guests = Arc::new(Guests::default());
-        let admit = |addr: &str| guests.admit(addr.parse().expect("an address"), 2);
-        let first = admit("2001:db8::1");
-        let second = admit("2001:db8::2");
-        assert!(first.is_some() && second.is_some());
-        assert!(admit("2001:db8::ffff:3").is_none());
-        assert!(admit("2001:db8:0:1::3").is_some() && admit("10.0.0.1").is_some());
-        drop(first);
-        assert!(admit("2001:db8::4").is_some());
-        drop(second);
-        assert!(lock(&guests.0).is_empty());
-    }
-}
+const OWN_PORT: usize = 0;
+/// What one call to the system sends at most: a UDP datagram, with room for the headers of IPv6.
+const BURST_BYTES_MAX: usize = 65_000;
+/// How much one flush sends from a socket. That takes about half a millisecond.
+const SENT_BYTES_MAX: usize = 512 << 10;
+/// How much one poll reads from a socket. It exceeds [`SENT_BYTES_MAX`], or the answers of many peers would pile up there.
+const RECEIVED_BYTES_MAX: usize = 2 << 20;
+/// A small datagram takes as long as this many bytes of a large one.
+const CALL_COST_BYTES: usize = 4 << 10;
+/// The most control frames and datagrams of one poll.
+const CONTROL_FRAMES_MAX: usize = 4_096;
+/// The most bulk frames of one poll: a large frame costs as much time as hundreds of small ones.
+const BULK_FRAMES_MAX: usize = 2;

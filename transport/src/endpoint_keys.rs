@@ -3,7 +3,7 @@
 //! Quinn implements its traits only for the keys of its own provider.
 //! That is ring if any crate of the program asks quinn for it, even where this crate uses aws-lc-rs.
 
-use quinn::crypto::{AeadKey, CryptoError, HandshakeTokenKey, HmacKey};
+use quinn_proto::crypto::{AeadKey, CryptoError, HandshakeTokenKey, HmacKey};
 
 use crate::crypto::{aead, hkdf, hmac};
 

@@ -1,18 +1,11 @@
 //! What a transport tells its driver.
 
-use std::fmt;
-use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 
 use crate::link::Link;
-use crate::problem::code;
-use crate::reader::Readers;
-use crate::shared::{Shared, lock};
 
 /// Which of a link's reliable streams: control never waits behind data, nor data behind bulk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -86,9 +79,9 @@ pub enum TransportEvent {
         /// What was sent.
         bytes: Bytes,
     },
-    /// QUIC has accepted more of the bytes (heads and bodies) that were given to [`Link::send_frame`] for the data or bulk stream.
+    /// QUIC has accepted more of the bytes (heads and bodies) that were given to [`Transport::send_frame`](crate::Transport::send_frame) for the data or bulk stream.
     ///
-    /// The driver is woken for it once [`Limits::written_bytes_quiet`](crate::Limits::written_bytes_quiet) have accumulated over all links; fewer bytes are reported with the next event.
+    /// It ends a poll once [`Limits::written_bytes_quiet`](crate::Limits::written_bytes_quiet) have accumulated over all links; fewer bytes are reported with the next event.
     Written {
         /// Which link.
         id: u64,
@@ -220,71 +213,4 @@ pub enum RefusalReason {
     /// The dialler broke the protocol.
     #[error("it broke the protocol: {0}")]
     Violation(String),
-}
-
-/// The driver's source of events.
-///
-/// One receiver serves all links.
-/// Urgent events (everything but data and bulk frames) come first, then data frames, then a few bulk frames at a time.
-/// A link's `LinkUp` precedes all its other events.
-/// Frames that are not taken hold their senders back through QUIC's flow control.
-///
-/// Links are read only by the task that polls for events, so the driver should poll soon after each turn.
-/// Dropping it closes every link, because nothing would read them any more.
-pub struct Events {
-    shared: Arc<Shared>,
-    readers: Readers,
-}
-
-impl Events {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let readers = Readers::new(shared.clone());
-        Events { shared, readers }
-    }
-
-    /// Waits until something has happened and appends it: first everything urgent, then at most `data_frames_max` data frames (and ends of links), then a few bulk frames.
-    ///
-    /// Returns `false`, with nothing appended, when the transport has been closed and all has been taken.
-    /// Cancel safe: nothing is lost when the future is dropped.
-    pub async fn recv_many(
-        &mut self,
-        into: &mut Vec<TransportEvent>,
-        data_frames_max: usize,
-    ) -> bool {
-        poll_fn(|cx| self.poll_recv_many(cx, into, data_frames_max)).await
-    }
-
-    /// As [`Events::recv_many`], for callers that poll.
-    pub fn poll_recv_many(
-        &mut self,
-        cx: &mut Context<'_>,
-        into: &mut Vec<TransportEvent>,
-        data_frames_max: usize,
-    ) -> Poll<bool> {
-        self.shared.flush();
-        // The links are read here, in the caller's task: each `read_link` that is ready fills the queue with `push_frames`.
-        self.readers.run();
-        self.shared.queue.poll_take(cx, into, data_frames_max)
-    }
-}
-
-impl Drop for Events {
-    fn drop(&mut self) {
-        for link in self.shared.stop() {
-            let words = "the node has stopped";
-            link.close_now(code::CLOSING, words, LinkEnd::ClosedHere);
-        }
-        // The list of unflushed links would keep those links alive, and they would keep the socket open.
-        lock(&self.shared.unflushed).clear();
-        // So would a reader that has not started.
-        drop(self.shared.queue.awake());
-    }
-}
-
-impl fmt::Debug for Events {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Events")
-            .field("links", &self.readers.len())
-            .finish_non_exhaustive()
-    }
 }

@@ -4,16 +4,13 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::shared::lock;
-
 /// The latest lines.
 #[derive(Debug, Default)]
-pub(crate) struct LogLines(Mutex<VecDeque<Line>>);
+pub(crate) struct LogLines(VecDeque<Line>);
 
 #[derive(Debug)]
 struct Line {
@@ -24,8 +21,8 @@ struct Line {
 
 impl LogLines {
     /// Whether this line about an address may be logged; the same line is repeated only after [`SAME_AFTER`].
-    pub(crate) fn one_more(&self, addr: SocketAddr, why: &str) -> bool {
-        let mut latest = lock(&self.0);
+    pub(crate) fn one_more(&mut self, addr: SocketAddr, why: &str) -> bool {
+        let latest = &mut self.0;
         while latest.len() >= REMEMBERED
             || latest
                 .front()
@@ -65,8 +62,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_flood_writes_few() {
-        let lines = LogLines::default();
-        let flood = |ports: std::ops::Range<u16>| {
+        let mut lines = LogLines::default();
+        let mut flood = |ports: std::ops::Range<u16>| {
             let written = ports.filter(|&port| lines.one_more(addr(port), "it is a stranger"));
             written.count()
         };
@@ -78,7 +75,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_same_is_not_said_again_and_again() {
-        let lines = LogLines::default();
+        let mut lines = LogLines::default();
         let mut written = 0;
         for _ in 0..SAME_AFTER.as_secs() {
             written += usize::from(lines.one_more(addr(1), "it is a stranger"));

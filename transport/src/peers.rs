@@ -39,6 +39,8 @@ struct Current<L> {
     attempt: u64,
     instance: u64,
     link: L,
+    /// A closing link carries no more frames, and must not keep another connection from replacing it.
+    is_open: bool,
 }
 
 /// The fields of a proposal in the preface.
@@ -50,13 +52,7 @@ pub(crate) struct Proposal {
     pub(crate) oldest: u64,
 }
 
-/// Whether a link can still be used.
-pub(crate) trait Alive {
-    /// Whether its connection is open, as far as this end knows.
-    fn is_alive(&self) -> bool;
-}
-
-impl<L: Alive + Clone> Peers<L> {
+impl<L: Copy + Eq> Peers<L> {
     /// An empty table.
     pub(crate) fn new(me: NodeId) -> Self {
         Peers {
@@ -80,7 +76,7 @@ impl<L: Alive + Clone> Peers<L> {
         let peer = self.peers.entry(peer).or_default();
         peer.proposed.push(attempt);
         let current = peer.current.as_ref();
-        let held = current.filter(|current| current.link.is_alive());
+        let held = current.filter(|current| current.is_open);
         let oldest = peer.proposed[0].min(held.map_or(attempt, |held| held.attempt));
         Proposal { attempt, oldest }
     }
@@ -99,6 +95,7 @@ impl<L: Alive + Clone> Peers<L> {
             attempt,
             instance,
             link,
+            is_open: true,
         })
     }
 
@@ -120,9 +117,7 @@ impl<L: Alive + Clone> Peers<L> {
     ) -> Result<Option<L>, ()> {
         let peer = self.peers.entry(peer).or_default();
         let duplicate = peer.current.as_ref().is_some_and(|current| {
-            current.link.is_alive()
-                && current.instance == instance
-                && proposal.oldest <= current.attempt
+            current.is_open && current.instance == instance && proposal.oldest <= current.attempt
         });
         if duplicate {
             return Err(());
@@ -131,22 +126,36 @@ impl<L: Alive + Clone> Peers<L> {
             attempt: proposal.attempt,
             instance,
             link,
+            is_open: true,
         }))
     }
 
+    /// A link is closed, or is about to be.
+    pub(crate) fn on_closing(&mut self, peer: NodeId, link: L) {
+        let entry = self.peers.get_mut(&peer);
+        if let Some(current) = entry.and_then(|entry| entry.current.as_mut()) {
+            current.is_open &= current.link != link;
+        }
+    }
+
     /// A link has ended.
-    pub(crate) fn ended(&mut self, peer: NodeId, is_it: impl Fn(&L) -> bool) {
+    pub(crate) fn ended(&mut self, peer: NodeId, link: L) {
         if let Some(entry) = self.peers.get_mut(&peer) {
-            entry.current.take_if(|current| is_it(&current.link));
+            entry.current.take_if(|current| current.link == link);
         }
         self.forget(peer);
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.peers.is_empty()
+    }
+
     /// All links, in the order of their peers' ids.
-    pub(crate) fn links(&self) -> Vec<L> {
+    #[cfg(test)]
+    fn links(&self) -> Vec<L> {
         self.peers
             .values()
-            .filter_map(|peer| Some(peer.current.as_ref()?.link.clone()))
+            .filter_map(|peer| Some(peer.current.as_ref()?.link))
             .collect()
     }
 
@@ -185,14 +194,8 @@ mod tests {
 
     use super::*;
 
-    /// A link that is known by a letter; capitals are alive.
+    /// A link that is known by a letter.
     type Letter = char;
-
-    impl Alive for Letter {
-        fn is_alive(&self) -> bool {
-            self.is_uppercase()
-        }
-    }
 
     const SMALL: NodeId = NodeId::from_bytes([1; 32]);
     const LARGE: NodeId = NodeId::from_bytes([2; 32]);
@@ -241,11 +244,11 @@ mod tests {
         let x = large.propose(SMALL);
         small.decide(LARGE, x, 7, 'X').unwrap();
         large.accepted(SMALL, x.attempt, 9, 'X');
-        large.ended(SMALL, |&link| link == 'X');
+        large.ended(SMALL, 'X');
         let y = large.propose(SMALL);
         assert_eq!(small.decide(LARGE, y, 7, 'Y'), Ok(Some('X')));
         // The end of the replaced link does not take the new one away.
-        small.ended(LARGE, |&link| link == 'X');
+        small.ended(LARGE, 'X');
         assert_eq!(small.links(), ['Y']);
     }
 
@@ -255,7 +258,7 @@ mod tests {
         let x = large.propose(SMALL);
         small.decide(LARGE, x, 7, 'X').unwrap();
         large.accepted(SMALL, x.attempt, 9, 'X');
-        small.ended(LARGE, |&link| link == 'X');
+        small.ended(LARGE, 'X');
         let y = large.propose(SMALL);
         assert_eq!(y.oldest, x.attempt);
         assert_eq!(small.decide(LARGE, y, 7, 'Y'), Ok(None));
@@ -266,11 +269,13 @@ mod tests {
     fn a_link_that_is_dead_but_not_cleared_away_does_not_count() {
         let (mut small, mut large) = pair();
         let x = large.propose(SMALL);
-        small.decide(LARGE, x, 7, 'x').unwrap();
-        large.accepted(SMALL, x.attempt, 9, 'x');
+        small.decide(LARGE, x, 7, 'X').unwrap();
+        large.accepted(SMALL, x.attempt, 9, 'X');
+        small.on_closing(LARGE, 'X');
+        large.on_closing(SMALL, 'X');
         let y = large.propose(SMALL);
         assert_eq!(y.oldest, y.attempt);
-        assert_eq!(small.decide(LARGE, y, 7, 'Y'), Ok(Some('x')));
+        assert_eq!(small.decide(LARGE, y, 7, 'Y'), Ok(Some('X')));
     }
 
     #[test]
@@ -289,21 +294,15 @@ mod tests {
         let (mut small, mut large) = pair();
         let x = large.propose(SMALL);
         small.decide(LARGE, x, 7, 'X').unwrap();
-        small.ended(LARGE, |&link| link == 'X');
+        small.ended(LARGE, 'X');
         large.withdraw(SMALL, x.attempt);
         assert!(small.peers.is_empty());
         assert!(large.peers.is_empty());
     }
 
     /// A connection, by its number.
-    #[derive(Clone, Debug)]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     struct Numbered(usize);
-
-    impl Alive for Numbered {
-        fn is_alive(&self) -> bool {
-            true
-        }
-    }
 
     /// A message in flight on a connection.
     enum Word {

@@ -6,11 +6,12 @@
 //!
 //! The integers are little-endian.
 
-use bytes::Bytes;
-use quinn::{ReadExactError, RecvStream, SendStream};
+use quinn_proto::{Connection, StreamId};
 
 use crate::peers::Proposal;
 use crate::problem::Problem;
+use crate::reader::{ReadEnd, read_up_to};
+use crate::writer::write_all;
 
 /// The first message of each end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,30 +23,32 @@ pub(crate) struct Preface {
 }
 
 impl Preface {
-    /// Sends the preface.
-    pub(crate) async fn write(&self, stream: &mut SendStream) -> Result<(), Problem> {
-        Ok(stream.write_all(&self.encode()).await?)
+    pub(crate) fn write(&self, quic: &mut Connection, stream: StreamId) -> Result<(), Problem> {
+        write_all(quic, stream, self.encode().as_flattened())
     }
 
-    /// Reads the peer's preface.
-    pub(crate) async fn read(stream: &mut RecvStream) -> Result<Self, Problem> {
-        let mut words = [[0; 8]; 3];
-        let read = stream.read_exact(words.as_flattened_mut()).await;
-        read.map_err(|error| match error {
-            ReadExactError::FinishedEarly(_) => {
-                Problem::Violation("the preface was cut off".to_owned())
+    /// Reads the peer's preface, and returns it once it is whole. `arrived` holds the part that earlier calls have read.
+    pub(crate) fn read(
+        quic: &mut Connection,
+        stream: StreamId,
+        arrived: &mut Vec<u8>,
+    ) -> Result<Option<Self>, Problem> {
+        let end = read_up_to(quic, stream, size_of::<Words>(), arrived)?;
+        let Ok(words) = Words::try_from(arrived.as_chunks().0) else {
+            if end == ReadEnd::Finished {
+                return Err(Problem::Violation("the preface was cut off".to_owned()));
             }
-            ReadExactError::ReadError(error) => error.into(),
-        })?;
+            return Ok(None);
+        };
         let [instance, attempt, oldest] = words.map(u64::from_le_bytes);
         let proposal = Proposal { attempt, oldest };
-        Ok(Preface { instance, proposal })
+        Ok(Some(Preface { instance, proposal }))
     }
 
-    /// The bytes, for a stream on which they are the first.
-    pub(crate) fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Words {
         let Proposal { attempt, oldest } = self.proposal;
-        let words = [self.instance, attempt, oldest].map(u64::to_le_bytes);
-        Bytes::copy_from_slice(words.as_flattened())
+        [self.instance, attempt, oldest].map(u64::to_le_bytes)
     }
 }
+
+type Words = [[u8; 8]; 3];

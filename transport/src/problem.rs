@@ -1,6 +1,6 @@
 //! The failures of a connection, and how they are reported to the driver, the log and the peer.
 
-use quinn::{ConnectionError, ReadError, TransportErrorCode, VarInt, WriteError};
+use quinn_proto::{ConnectionError, ReadError, TransportErrorCode, VarInt};
 use rolecast_membership::NodeId;
 
 use crate::event::{DialError, LinkEnd, RefusalReason, SAME_RELEASE};
@@ -27,13 +27,15 @@ pub(crate) enum Problem {
     Unreachable(String),
     /// The system has no route to the address.
     NoRoute(String),
+    /// There is another connection to the same node.
+    Duplicate,
     /// This transport is closing.
     Closing,
 }
 
 /// This crate's own close codes; the codes of drivers are below them.
 pub(crate) mod code {
-    use quinn::VarInt;
+    use quinn_proto::VarInt;
 
     /// There is another connection to the same node.
     pub(crate) const DUPLICATE: VarInt = VarInt::from_u32(0x1_0000);
@@ -58,6 +60,10 @@ pub(crate) mod code {
 }
 
 impl Problem {
+    pub(crate) fn stopped_reading() -> Self {
+        Problem::Violation("it stopped reading a stream".to_owned())
+    }
+
     /// The close code and reason for the peer.
     pub(crate) fn to_peer(&self) -> (VarInt, String) {
         match self {
@@ -80,6 +86,7 @@ impl Problem {
                 };
                 (code, "both ends have the same key".into())
             }
+            Problem::Duplicate => (code::DUPLICATE, DUPLICATE.into()),
             Problem::Closing => (code::CLOSING, "the node is closing down".into()),
             Problem::TimedOut
             | Problem::Connection(_)
@@ -101,7 +108,8 @@ impl Problem {
 
     /// Whether the connection lost to another one between the same nodes.
     pub(crate) fn is_duplicate(&self) -> bool {
-        matches!(self.closed_with(), Some(code::DUPLICATE | code::REPLACED))
+        *self == Problem::Duplicate
+            || matches!(self.closed_with(), Some(code::DUPLICATE | code::REPLACED))
     }
 
     /// The error for the dialler's driver.
@@ -124,6 +132,7 @@ impl Problem {
             } => DialError::DuplicateIdentity,
             Problem::Unreachable(why) => DialError::Unreachable(why.clone()),
             Problem::NoRoute(why) => DialError::NoRoute(why.clone()),
+            Problem::Duplicate => DialError::Closed(DUPLICATE.to_owned()),
             Problem::Closing => DialError::Closed("this node is closing down".to_owned()),
             Problem::Connection(error) => match handshake_failure(error) {
                 Some(Failure::Certificate { foreign: true, .. }) => DialError::AnotherMesh,
@@ -156,6 +165,7 @@ impl Problem {
             | Problem::NotExpected(_)
             | Problem::Unreachable(_)
             | Problem::NoRoute(_)
+            | Problem::Duplicate
             | Problem::Closing => None,
             Problem::Connection(error) => match handshake_failure(error) {
                 Some(Failure::Certificate {
@@ -213,19 +223,7 @@ impl From<ConnectionError> for Problem {
 
 impl From<ReadError> for Problem {
     fn from(error: ReadError) -> Self {
-        match error {
-            ReadError::ConnectionLost(error) => Problem::Connection(error),
-            other => Problem::Violation(format!("a stream ended: {other}")),
-        }
-    }
-}
-
-impl From<WriteError> for Problem {
-    fn from(error: WriteError) -> Self {
-        match error {
-            WriteError::ConnectionLost(error) => Problem::Connection(error),
-            other => Problem::Violation(format!("a stream was refused: {other}")),
-        }
+        Problem::Violation(format!("a stream ended: {error}"))
     }
 }
 
@@ -307,6 +305,7 @@ pub(crate) fn clean(words: &str) -> String {
         .collect()
 }
 
+const DUPLICATE: &str = "there is another connection between the two nodes";
 /// The most characters of a peer's text that are kept.
 const WORDS_MAX: usize = 200;
 

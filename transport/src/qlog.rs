@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use quinn::{QlogConfig, QlogStream};
+use quinn_proto::{QlogConfig, QlogStream};
 use rolecast_membership::NodeId;
 
 /// The destination of QUIC's event logs, one file for each connection; cheap to clone.

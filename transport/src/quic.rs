@@ -5,7 +5,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::{
+use quinn_proto::{
     ConnectionId, ConnectionIdGenerator, EndpointConfig, MtuDiscoveryConfig, ServerConfig, VarInt,
 };
 use socket2::{Domain, Protocol, SockRef, Type};
@@ -20,7 +20,7 @@ use crate::tls;
 /// Everything that a QUIC endpoint starts with.
 pub(crate) struct Settings {
     pub(crate) endpoint: EndpointConfig,
-    client: quinn::ClientConfig,
+    client: quinn_proto::ClientConfig,
     /// For first packets. A connection is accepted with the settings of [`Settings::answering`].
     pub(crate) server: ServerConfig,
     #[cfg(feature = "qlog")]
@@ -47,7 +47,7 @@ impl Settings {
             .incoming_buffer_size_total(INCOMING_BYTES_TOTAL);
         Ok(Settings {
             endpoint: endpoint_config(reset_key, config.rng_seed),
-            client: quinn::ClientConfig::new(Arc::new(client)),
+            client: quinn_proto::ClientConfig::new(Arc::new(client)),
             server,
             #[cfg(feature = "qlog")]
             logged: config
@@ -58,14 +58,18 @@ impl Settings {
     }
 
     /// The settings to dial this address; `known` is its cached MTU.
-    pub(crate) fn dialling(&self, peer: SocketAddr, known: Option<u16>) -> quinn::ClientConfig {
+    pub(crate) fn dialling(
+        &self,
+        peer: SocketAddr,
+        known: Option<u16>,
+    ) -> quinn_proto::ClientConfig {
         let mut config = self.client.clone();
         config.transport_config(Arc::new(self.transport(End::Dials, peer, known)));
         config
     }
 
     /// The settings to knock at this address.
-    pub(crate) fn knocking(&self, peer: SocketAddr) -> quinn::ClientConfig {
+    pub(crate) fn knocking(&self, peer: SocketAddr) -> quinn_proto::ClientConfig {
         let mut transport = self.transport(End::Dials, peer, None);
         transport.initial_rtt(KNOCK_RTT);
         let mut config = self.client.clone();
@@ -81,7 +85,12 @@ impl Settings {
     }
 
     /// The settings of one connection. Its MTU is discovered, unless it is `known`.
-    fn transport(&self, end: End, peer: SocketAddr, known: Option<u16>) -> quinn::TransportConfig {
+    fn transport(
+        &self,
+        end: End,
+        peer: SocketAddr,
+        known: Option<u16>,
+    ) -> quinn_proto::TransportConfig {
         let initial = if peer.ip().to_canonical().is_loopback() {
             PACKET_BYTES_MAX
         } else {
@@ -89,7 +98,7 @@ impl Settings {
         };
         let mut mtu_discovery = MtuDiscoveryConfig::default();
         mtu_discovery.upper_bound(known.unwrap_or(PACKET_BYTES_MAX));
-        let mut config = quinn::TransportConfig::default();
+        let mut config = quinn_proto::TransportConfig::default();
         config
             .initial_mtu(known.unwrap_or(initial))
             .mtu_discovery_config(Some(mtu_discovery))

@@ -20,12 +20,10 @@ pub(crate) const LINGER: Duration = Duration::from_secs(1);
 /// How long a peer that has finished its streams may take to close the connection.
 pub(crate) const CLOSE_AFTER_FINISH: Duration = Duration::from_secs(5);
 /// How long a closing transport waits for its peers to hear of it, after its links have lingered.
-pub(crate) const DRAIN: Duration = Duration::from_secs(2);
-/// How long a closing transport waits if all links were closed in good order, so that only unanswered dials are left.
-pub(crate) const DRAIN_IN_ORDER: Duration = Duration::from_millis(500);
+pub(crate) const DRAIN: Duration = Duration::from_millis(500);
 /// How long a connection stays up without hearing anything.
 pub(crate) const IDLE: Duration = Duration::from_secs(10);
-/// How long a connection is silent before the end that dialled sends a keep-alive, which then waits for the [full second](crate::coarse_timers).
+/// How long a connection is silent before the end that dialled sends a keep-alive, which then waits for the [full second](crate::timers).
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_millis(2_500);
 /// How long a connection is silent before the end that accepted it sends a keep-alive. This exceeds [`KEEP_ALIVE`], or both ends would send one in the same second.
 pub(crate) const KEEP_ALIVE_ANSWERING: Duration = Duration::from_millis(3_500);

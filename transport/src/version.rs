@@ -6,10 +6,17 @@
 //!
 //! Releases up to 0.1.5 lack it. Their ALPNs are offered last, only to learn from the handshake which of them the peer is.
 
-use quinn::crypto::rustls::HandshakeData;
-use quinn::{Connection, ConnectionError};
+use std::time::Instant;
 
+use bytes::Bytes;
+use quinn_proto::crypto::rustls::HandshakeData;
+use quinn_proto::{Connection, ConnectionError};
+
+use crate::event::StreamKind;
+use crate::link::peers_stream;
 use crate::problem::{Problem, clean, code};
+use crate::reader::{ReadEnd, read_up_to};
+use crate::writer::{open_stream, write_all};
 
 /// The protocol between nodes, and between a process and its daemon. Tests in `protocol` and `membership` fail when it has to rise.
 pub(crate) const PROTOCOL: &str = "rolecast/5";
@@ -35,47 +42,69 @@ impl Version {
         all.map(Vec::from).collect()
     }
 
-    /// Fails, with the releases of both ends, unless the handshake has agreed on this protocol.
-    pub(crate) async fn check(self, connection: &Connection, dialled: bool) -> Result<(), Problem> {
-        let agreed = connection
-            .handshake_data()
-            .and_then(|data| data.downcast::<HandshakeData>().ok()?.protocol);
+    /// Returns `None` if the handshake has agreed on this protocol, and otherwise starts to find out the peer's release.
+    pub(crate) fn check(self, quic: &mut Connection) -> Result<Option<OtherProtocol>, Problem> {
+        let data = quic.crypto_session().handshake_data();
+        let agreed = data.and_then(|data| data.downcast::<HandshakeData>().ok()?.protocol);
         let is_agreed = |protocol: &str| agreed.as_deref() == Some(protocol.as_bytes());
         if is_agreed(self.protocol) {
+            return Ok(None);
+        }
+        let other = OtherProtocol {
+            own: self.release,
+            theirs: Vec::new(),
+        };
+        if let Some(silent) = SILENT_VERSIONS.iter().find(|old| is_agreed(old.protocol)) {
+            return Err(other.problem(silent.release.as_bytes()));
+        }
+        if quic.side().is_client() {
+            let stream = open_stream(quic, 0)?;
+            write_all(quic, stream, self.release.as_bytes())?;
+            let finished = quic.send_stream(stream).finish();
+            finished.map_err(|_| Problem::stopped_reading())?;
+        }
+        Ok(Some(other))
+    }
+}
+
+/// The exchange of releases with a peer of another protocol.
+pub(crate) struct OtherProtocol {
+    own: &'static str,
+    /// What has arrived of the dialler's release.
+    theirs: Vec<u8>,
+}
+
+impl OtherProtocol {
+    /// Fails with the releases of both ends, as soon as the peer's is known.
+    pub(crate) fn advance(
+        &mut self,
+        quic: &mut Connection,
+        now: Instant,
+        lost: Option<&ConnectionError>,
+    ) -> Result<(), Problem> {
+        if quic.side().is_client() {
+            return match lost {
+                Some(ConnectionError::ApplicationClosed(close))
+                    if close.error_code == code::RELEASE =>
+                {
+                    Err(self.problem(&close.reason))
+                }
+                _ => Ok(()),
+            };
+        }
+        let stream = peers_stream(quic, StreamKind::Control);
+        if read_up_to(quic, stream, RELEASE_BYTES_MAX, &mut self.theirs)? == ReadEnd::Empty {
             return Ok(());
         }
-        let silent = SILENT_VERSIONS.iter().find(|old| is_agreed(old.protocol));
-        let theirs = match silent {
-            Some(silent) => silent.release.to_owned(),
-            None if dialled => self.ask_release(connection).await?,
-            None => self.tell_release(connection).await?,
-        };
-        Err(Problem::OtherProtocol {
-            own: self.release,
-            theirs,
-        })
+        quic.close(now, code::RELEASE, Bytes::from_static(self.own.as_bytes()));
+        Err(self.problem(&self.theirs))
     }
 
-    async fn ask_release(self, connection: &Connection) -> Result<String, Problem> {
-        let mut stream = connection.open_uni().await?;
-        stream.write_all(self.release.as_bytes()).await?;
-        // Dropping the stream ends it.
-        drop(stream);
-        match connection.closed().await {
-            ConnectionError::ApplicationClosed(close) if close.error_code == code::RELEASE => {
-                Ok(clean(&String::from_utf8_lossy(&close.reason)))
-            }
-            error => Err(error.into()),
+    fn problem(&self, theirs: &[u8]) -> Problem {
+        Problem::OtherProtocol {
+            own: self.own,
+            theirs: clean(&String::from_utf8_lossy(theirs)),
         }
-    }
-
-    async fn tell_release(self, connection: &Connection) -> Result<String, Problem> {
-        let mut stream = connection.accept_uni().await?;
-        let theirs = stream.read_to_end(RELEASE_BYTES_MAX).await;
-        let theirs = theirs
-            .map_err(|error| Problem::Violation(format!("its release cannot be read: {error}")))?;
-        connection.close(code::RELEASE, self.release.as_bytes());
-        Ok(clean(&String::from_utf8_lossy(&theirs)))
     }
 }
 

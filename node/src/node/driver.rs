@@ -1,8 +1,8 @@
-//! The driver: the one task that owns a node's engine.
+//! The driver: the one task that owns a node's engine and its transport.
 //!
 //! Each turn feeds the engine its inputs in a fixed order: transport events (urgent ones first), tickets, commands, outboxes, and the timeout.
 //! The driver then carries out the engine's outputs.
-//! It yields after every turn that moved much data, so that the transport can send what was queued while the application queues more.
+//! It yields after every turn that moved much data, so that the program's tasks can queue more.
 //! Nothing here decides anything about messages: roles, orders and routes live in the engine.
 //!
 //! Begin with `Driver::turn` and `Driver::on_output` in this file.
@@ -61,7 +61,7 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Engine, Event, Input, LinkId, Output};
-use rolecast_transport::{Events, Link, Transport, TransportEvent, move_timer};
+use rolecast_transport::{Link, Transport, TransportEvent, move_timer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep};
 use tracing::Instrument as _;
@@ -89,7 +89,7 @@ use crate::node::driver::work::WorkCount;
 use crate::node::identity_lock::IdentityLock;
 use crate::node::members::WatchQueue;
 use crate::node::revocation_files::RevocationFiles;
-use crate::node::shared::{Shared, Work};
+use crate::node::shared::{Shared, Tasks, Work};
 use crate::node::simulation::Sight;
 use crate::node::state_dir::StateDir;
 use crate::runtime::clock::Clock;
@@ -103,10 +103,7 @@ pub(crate) struct Driver {
     clock: Clock,
     /// The time of the current turn.
     now: Time,
-    /// `None` once the transport is closed.
-    transport: Option<Transport>,
-    events: Events,
-    has_fixed_port: bool,
+    transport: Transport,
     state: Option<StateDir>,
     /// `None` once the node is closed.
     identity_lock: Option<IdentityLock>,
@@ -151,12 +148,9 @@ pub(crate) struct Driver {
     witnessed: Witnessed,
 }
 
-/// A node's transport and its events.
+/// What connects a driver to the outside.
 pub(crate) struct Network {
     pub(crate) transport: Transport,
-    pub(crate) events: Events,
-    /// Whether the port was chosen explicitly, so that another node may be waiting for it.
-    pub(crate) has_fixed_port: bool,
     /// Observes the calls between the driver and the engine.
     pub(crate) witnessed: Witnessed,
 }
@@ -196,9 +190,7 @@ impl Driver {
             engine,
             clock,
             now,
-            transport: Some(network.transport),
-            events: network.events,
-            has_fixed_port: network.has_fixed_port,
+            transport: network.transport,
             state,
             identity_lock: Some(identity_lock),
             epoch_writes: JoinSet::new(),
@@ -235,11 +227,8 @@ impl Driver {
         }
     }
 
-    /// Spawns the driver's task beside the transport's tasks.
-    pub(crate) fn spawn(self) {
+    pub(crate) fn spawn(self, tasks: &Tasks) {
         let span = tracing::error_span!("node", id = %self.shared.id);
-        let tasks = self.transport.as_ref().map(Transport::tasks);
-        let tasks = tasks.expect("a transport that was just opened is open");
         tasks.spawn(self.run().instrument(span));
     }
 
@@ -337,9 +326,8 @@ impl Driver {
             ready.due = false;
             return Poll::Ready(());
         }
-        // This also runs the links' readers (`read_link` in the transport), in this task.
         let has_events = match self
-            .events
+            .transport
             .poll_recv_many(cx, &mut ready.events, DATA_FRAMES_MAX)
         {
             Poll::Ready(more) => {
@@ -459,9 +447,7 @@ impl Driver {
 
     fn flush(&mut self) {
         self.unflushed_since = None;
-        if let Some(transport) = &self.transport {
-            transport.flush();
-        }
+        self.transport.flush();
     }
 
     fn on_output(&mut self, output: Output) {
@@ -480,8 +466,8 @@ impl Driver {
                 role,
                 delivery,
             } => self.deliver(inbox, Some(role), *delivery),
-            Output::Dial { addr, peer } => self.dial(addr, peer),
-            Output::Knock { addr } => self.knock(addr),
+            Output::Dial { addr, peer } => self.transport.dial(addr, peer),
+            Output::Knock { addr } => self.transport.knock(addr),
             Output::Close { link, reason } => self.close_link(link, &reason),
             Output::Event(event) => self.on_event(event),
         }

@@ -9,7 +9,7 @@
 //! | `executor.rs` | tasks and timers |
 
 mod calls;
-mod executor;
+pub(crate) mod executor;
 mod lifecycle;
 mod registry;
 mod work;
@@ -24,6 +24,7 @@ use rolecast_protocol::Limits;
 use self::calls::CallBudget;
 pub(crate) use self::calls::CallPermit;
 use self::executor::Executor;
+pub(crate) use self::executor::Tasks;
 use self::lifecycle::Lifecycle;
 pub(crate) use self::lifecycle::{ServiceGuard, ShutdownGuard, UnansweredGuard};
 use self::registry::Registry;

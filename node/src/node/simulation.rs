@@ -32,15 +32,18 @@ use crate::node::driver::command::Command;
 #[cfg(feature = "simulation")]
 use crate::runtime::mutex::Mutex;
 
+pub use crate::node::shared::executor::Spawner;
 pub use crate::runtime::clock::OwnClock;
 #[cfg(feature = "qlog")]
 pub use rolecast_transport::Qlog;
-pub use rolecast_transport::{NodeKey, Socket};
+pub use rolecast_transport::{Clock, DatagramSocket, NodeKey, Received};
 
 /// What a node takes from the outside instead of from the operating system.
 pub struct Environment {
-    /// Where packets come in and go out; of a [`Socket::Abstract`] the runtime also runs the tasks of the node.
-    pub socket: Socket,
+    /// Where packets come in and go out.
+    pub socket: Box<dyn DatagramSocket>,
+    /// Starts the node's tasks.
+    pub spawner: Spawner,
     /// Provides the node's key, if it trusts a mesh secret.
     pub key: KeySource,
     /// Further seeds, unless the program names one by its host name.
@@ -49,7 +52,7 @@ pub struct Environment {
     pub epoch: Epoch,
     /// The seed of all its random numbers, except those of TLS, which affect neither the length nor the time of a packet.
     pub seed: [u8; 32],
-    /// The clock by which its engine keeps deadlines; the runtime's, if not given.
+    /// The clock by which it keeps deadlines; the runtime's, if not given.
     pub clock: Option<Arc<dyn OwnClock>>,
     /// The witness, if any.
     pub witness: Option<Box<dyn Witness>>,

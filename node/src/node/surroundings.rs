@@ -7,11 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rolecast_membership::Epoch;
-use rolecast_transport::{NodeKey, TransportConfig, Trust};
+use rolecast_transport::{BindError, NodeKey, TransportConfig, Trust};
+use tokio::runtime::Handle;
 
 use crate::node::driver::Witnessed;
 use crate::node::resolve::Resolver;
 use crate::node::revocation_files::RevocationFiles;
+use crate::node::shared::Tasks;
 use crate::node::simulation::OwnClock;
 #[cfg(feature = "simulation")]
 use crate::node::simulation::{Disk, Environment};
@@ -117,13 +119,15 @@ impl Surroundings {
         entropy::random_u64()
     }
 
-    /// Whether the port was chosen explicitly, so that another node may be waiting for it.
-    pub(crate) fn has_fixed_port(&self, listen: SocketAddr) -> bool {
+    /// Where the node's tasks run.
+    #[cfg_attr(not(feature = "simulation"), expect(clippy::unused_self))]
+    pub(crate) fn tasks(&self) -> Result<Tasks, BindError> {
         #[cfg(feature = "simulation")]
-        if self.simulated.is_some() {
-            return false;
+        if let Some(environment) = &self.simulated {
+            return Ok(Tasks::Simulated(environment.spawner.clone()));
         }
-        listen.port() != 0
+        let runtime = Handle::try_current().map_err(|_| BindError::NoRuntime)?;
+        Ok(Tasks::Tokio(runtime))
     }
 
     /// The transport's configuration, and the driver's witness.
@@ -137,7 +141,8 @@ impl Surroundings {
         #[cfg(feature = "simulation")]
         if let Some(environment) = self.simulated {
             let config = TransportConfig {
-                socket: environment.socket,
+                socket: rolecast_transport::Socket::Simulated(environment.socket),
+                clock: environment.clock.map(|clock| clock as _),
                 rng_seed: Some(environment.seed),
                 #[cfg(feature = "qlog")]
                 qlog: environment.qlog,

@@ -12,11 +12,7 @@ use tokio::time::Instant;
 
 /// A clock that may run faster or slower than the runtime's, and jump ahead; it never goes back.
 #[cfg_attr(not(feature = "simulation"), expect(unreachable_pub))]
-pub trait OwnClock: Send + Sync {
-    /// This clock's time when the runtime's clock shows `at`.
-    fn shown(&self, at: Instant) -> Instant;
-    /// The first moment of the runtime's clock at which it shows at least this.
-    fn when(&self, shown: Instant) -> Instant;
+pub trait OwnClock: rolecast_transport::Clock {
     /// Whether the clock was set since the last call, which moves pending deadlines.
     ///
     /// The code that sets the clock has to wake the node's tasks.

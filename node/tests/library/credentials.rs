@@ -284,7 +284,6 @@ async fn an_old_credential_works_until_its_secret_is_retired_and_a_broken_file_c
 struct Liar {
     engine: Engine,
     transport: Transport,
-    events: transport::Events,
     links: BTreeMap<u64, Link>,
     began: Instant,
     deliveries: usize,
@@ -293,7 +292,7 @@ struct Liar {
 impl Liar {
     async fn join(trust: Trust, entry: &Node) -> Self {
         let config = transport::TransportConfig::new(([127, 0, 0, 1], 0).into(), trust.clone(), 1);
-        let (transport, events) = Transport::bind(config).unwrap();
+        let transport = Transport::bind(config).unwrap();
         let id = transport.node_id();
         let addr = transport.local_addr();
         let mut record = Record::new(Identity {
@@ -322,7 +321,6 @@ impl Liar {
         let mut liar = Liar {
             engine,
             transport,
-            events,
             links,
             began,
             deliveries: 0,
@@ -350,7 +348,7 @@ impl Liar {
             }
             let _ = timeout(
                 Duration::from_millis(10),
-                self.events.recv_many(&mut events, 64),
+                self.transport.recv_many(&mut events, 64),
             )
             .await;
             for event in events.drain(..) {
@@ -366,7 +364,9 @@ impl Liar {
         match output {
             Output::Dial { addr, peer } => self.transport.dial(addr, peer),
             Output::Knock { addr } => self.transport.knock(addr),
-            Output::Datagram { link, bytes } => self.links[&link.0].send_datagram(bytes),
+            Output::Datagram { link, bytes } => {
+                self.transport.send_datagram(&self.links[&link.0], bytes)
+            }
             Output::Frame {
                 link,
                 stream_kind,
@@ -377,7 +377,8 @@ impl Liar {
                     .into_iter()
                     .find(|(kind, _)| *kind == stream_kind)
                     .unwrap();
-                self.links[&link.0].send_frame(kind, head, body);
+                self.transport
+                    .send_frame(&self.links[&link.0], kind, head, body);
             }
             Output::Deliver { .. } | Output::DeliverMatch { .. } => self.deliveries += 1,
             Output::Close { .. } | Output::Event(_) => {}
@@ -420,15 +421,17 @@ impl Liar {
     }
 
     /// Sends a frame of the membership over every link.
-    fn tell(&self, frame: &[u8]) {
+    fn tell(&mut self, frame: &[u8]) {
         let control = postcard::to_vec(&(2_u8, frame)).unwrap();
         for link in self.links.values() {
-            link.send_frame(
+            self.transport.send_frame(
+                link,
                 transport::StreamKind::Control,
                 control.clone().into(),
                 Bytes::new(),
             );
         }
+        self.transport.flush();
     }
 }
 

@@ -8,7 +8,7 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 use rolecast::{Bytes, MeshSecret, Node};
 use rolecast_test_support::within;
 use rolecast_transport::{
-    Events, Limits, NodeKey, StreamKind, Transport, TransportConfig, TransportEvent, Trust,
+    Limits, NodeKey, StreamKind, Transport, TransportConfig, TransportEvent, Trust,
 };
 
 use crate::mesh::{builder, mesh, message, register_on};
@@ -83,10 +83,13 @@ async fn messages_links_and_members_are_counted() {
 }
 
 /// The next event of a transport that is about a link.
-async fn next(events: &mut Events) -> TransportEvent {
+async fn next(transport: &mut Transport) -> TransportEvent {
     loop {
         let mut one = Vec::new();
-        assert!(events.recv_many(&mut one, 1).await, "the transport is up");
+        assert!(
+            transport.recv_many(&mut one, 1).await,
+            "the transport is up"
+        );
         let link = one.into_iter().find(|event| {
             matches!(
                 event,
@@ -116,13 +119,13 @@ async fn what_the_transport_finds_wrong_is_counted_too() {
                 data_frame_bytes_max: 64 << 20,
                 ..Limits::default()
             };
-            let (liar, mut events) = Transport::bind(config).expect("a port can be had");
+            let mut liar = Transport::bind(config).expect("a port can be had");
             liar.dial(node.addr(), None);
-            let TransportEvent::LinkUp { link, .. } = next(&mut events).await else {
+            let TransportEvent::LinkUp { link, .. } = next(&mut liar).await else {
                 panic!("there is no link");
             };
-            link.send_frame(stream, Bytes::from(vec![0; 32 << 20]), Bytes::new());
-            let TransportEvent::LinkDown { why, .. } = next(&mut events).await else {
+            liar.send_frame(&link, stream, Bytes::from(vec![0; 32 << 20]), Bytes::new());
+            let TransportEvent::LinkDown { why, .. } = next(&mut liar).await else {
                 panic!("there is no second link");
             };
             let why = why.to_string();

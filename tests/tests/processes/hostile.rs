@@ -7,7 +7,7 @@ use rolecast::{DialError, Epoch, JoinError, MeshSecret, NodeId};
 use rolecast_membership::{Identity, MEMBERS_MAX, Record};
 use rolecast_test_support::{PATIENCE, Process, until};
 use rolecast_transport::{
-    Events, Link, NodeKey, StreamKind, Transport, TransportConfig, TransportEvent, Trust,
+    Link, NodeKey, StreamKind, Transport, TransportConfig, TransportEvent, Trust,
 };
 
 use crate::mesh::{Member, Mesh};
@@ -74,7 +74,6 @@ fn rubbish_packets_do_a_node_no_harm() {
 /// A member of the mesh that says whatever it likes.
 struct Liar {
     transport: Transport,
-    events: Events,
 }
 
 impl Liar {
@@ -82,8 +81,8 @@ impl Liar {
         let trust = Trust::from_secret(mesh.secret(), &NodeKey::generate());
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
         let config = TransportConfig::new(listen, trust, 1);
-        let (transport, events) = Transport::bind(config).expect("a port can be had");
-        Liar { transport, events }
+        let transport = Transport::bind(config).expect("a port can be had");
+        Liar { transport }
     }
 
     /// Opens a link, and waits until it is up.
@@ -111,7 +110,7 @@ impl Liar {
         let mut one = Vec::new();
         while one.is_empty() {
             // Data frames come one by one, and whatever else came with it does not matter here.
-            let more = tokio::time::timeout(PATIENCE, self.events.recv_many(&mut one, 1)).await;
+            let more = tokio::time::timeout(PATIENCE, self.transport.recv_many(&mut one, 1)).await;
             assert!(
                 more.expect("something happens in time"),
                 "the transport is up"
@@ -151,7 +150,12 @@ async fn a_member_that_breaks_the_protocol_is_cut_off_and_the_mesh_goes_on() {
     for (stream_kind, bytes, why) in nonsense {
         let mut liar = Liar::new(&mesh);
         let link = liar.dial(&member.addr).await;
-        link.send_frame(stream_kind, Bytes::copy_from_slice(bytes), Bytes::new());
+        liar.transport.send_frame(
+            &link,
+            stream_kind,
+            Bytes::copy_from_slice(bytes),
+            Bytes::new(),
+        );
         let told = liar.wait_until_closed().await;
         assert!(told.contains(why), "{bytes:?}: {told}");
         let reply = channel.request("are you well?").await.expect("it answers");
@@ -161,8 +165,10 @@ async fn a_member_that_breaks_the_protocol_is_cut_off_and_the_mesh_goes_on() {
     let mut liar = Liar::new(&mesh);
     let link = liar.dial(&member.addr).await;
     for length in 0..200 {
-        link.send_datagram(Bytes::from(vec![length as u8; length]));
+        liar.transport
+            .send_datagram(&link, Bytes::from(vec![length as u8; length]));
     }
+    liar.transport.flush();
     let reply = channel.request("are you well?").await.expect("it answers");
     assert_eq!(reply.payload, "fine");
     asker.shutdown().await;
@@ -192,10 +198,12 @@ async fn one_member_too_many_is_told_so() {
     for records in Vec::from_iter((0..MEMBERS_MAX).map(record)).chunks(1_024) {
         let frame = postcard::to_vec(&(RECORDS, records)).expect("it can be encoded");
         let frame = postcard::to_vec(&(MEMBERSHIP, frame)).expect("it can be encoded");
-        link.send_frame(StreamKind::Control, frame.into(), Bytes::new());
+        liar.transport
+            .send_frame(&link, StreamKind::Control, frame.into(), Bytes::new());
     }
     // The node closes the link for this, once it has read all before.
-    link.send_frame(StreamKind::Control, Bytes::new(), Bytes::new());
+    liar.transport
+        .send_frame(&link, StreamKind::Control, Bytes::new(), Bytes::new());
     liar.wait_until_closed().await;
 
     let command = mesh.process(&["members"]);

@@ -1,23 +1,106 @@
 //! Nodes to test with.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, Mutex};
+use std::task::Waker;
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 pub(crate) use rolecast_test_support::PATIENCE;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::event::{Events, LinkEnd, StreamKind, TransportEvent};
-use crate::{Link, MeshSecret, NodeKey, Transport, TransportConfig, Trust};
+use crate::event::{LinkEnd, StreamKind, TransportEvent};
+use crate::{CloseCode, LinkStats, MeshSecret, NodeKey, Transport, TransportConfig, Trust};
 
-/// A transport with the events that it has reported so far.
+/// A transport that a task polls, with the events that it has reported so far.
 pub(crate) struct Node {
-    pub(crate) transport: Transport,
-    events: Events,
+    pub(crate) transport: Driven,
+    task: JoinSet<()>,
+    events: UnboundedReceiver<Vec<TransportEvent>>,
     told: VecDeque<TransportEvent>,
     counts: EventCounts,
+}
+
+/// A transport that its task shares with a test.
+#[derive(Clone)]
+pub(crate) struct Driven(Arc<Mutex<State>>);
+
+struct State {
+    transport: Transport,
+    data_frames_max: usize,
+    task: Waker,
+}
+
+impl Driven {
+    pub(crate) fn with<T>(&self, call: impl FnOnce(&mut Transport) -> T) -> T {
+        let mut state = self.0.lock().unwrap();
+        state.task.wake_by_ref();
+        call(&mut state.transport)
+    }
+
+    pub(crate) fn dial(&self, addr: SocketAddr, expected: Option<NodeId>) {
+        self.with(|transport| transport.dial(addr, expected));
+    }
+
+    /// Limits the data frames of each poll.
+    pub(crate) fn take_at_most(&self, data_frames_max: usize) {
+        self.0.lock().unwrap().data_frames_max = data_frames_max;
+        self.with(|_| {});
+    }
+
+    async fn drive(self, events: UnboundedSender<Vec<TransportEvent>>) {
+        let mut poll = |cx: &mut std::task::Context<'_>| {
+            let state = &mut *self.0.lock().unwrap();
+            state.task.clone_from(cx.waker());
+            let mut batch = Vec::new();
+            let polled = (state.transport).poll_recv_many(cx, &mut batch, state.data_frames_max);
+            state.transport.flush();
+            // Under the lock, so that a test has the events of every state that it sees.
+            if !batch.is_empty() {
+                let _ = events.send(batch);
+            }
+            polled
+        };
+        while poll_fn(&mut poll).await {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// A link with its transport.
+pub(crate) struct Link {
+    transport: Driven,
+    link: crate::Link,
+}
+
+impl Link {
+    pub(crate) fn send_frame(&self, kind: StreamKind, head: Bytes, body: Bytes) {
+        (self.transport).with(|transport| transport.send_frame(&self.link, kind, head, body));
+    }
+
+    pub(crate) fn send_datagram(&self, bytes: Bytes) {
+        (self.transport).with(|transport| transport.send_datagram(&self.link, bytes));
+    }
+
+    pub(crate) fn close(&self, code: CloseCode, reason: &str) {
+        (self.transport).with(|transport| transport.close_link(&self.link, code, reason));
+    }
+
+    pub(crate) fn stats(&self) -> LinkStats {
+        self.transport.with(|transport| transport.stats(&self.link))
+    }
+
+    pub(crate) fn id(&self) -> u64 {
+        self.link.id()
+    }
+
+    pub(crate) fn peer(&self) -> NodeId {
+        self.link.peer()
+    }
 }
 
 /// How many events of each kind a transport has reported.
@@ -44,13 +127,21 @@ impl Node {
     }
 
     pub(crate) fn with_config(config: TransportConfig) -> Self {
-        let (transport, events) = Transport::bind(config).expect("a free port can be bound");
-        Node::of(transport, events)
+        Node::of(Transport::bind(config).expect("a free port can be bound"))
     }
 
-    pub(crate) fn of(transport: Transport, events: Events) -> Self {
+    pub(crate) fn of(transport: Transport) -> Self {
+        let transport = Driven(Arc::new(Mutex::new(State {
+            transport,
+            data_frames_max: usize::MAX,
+            task: Waker::noop().clone(),
+        })));
+        let (sender, events) = unbounded_channel();
+        let mut task = JoinSet::new();
+        task.spawn(transport.clone().drive(sender));
         Node {
             transport,
+            task,
             events,
             told: VecDeque::new(),
             counts: EventCounts::default(),
@@ -58,11 +149,11 @@ impl Node {
     }
 
     pub(crate) fn id(&self) -> NodeId {
-        self.transport.node_id()
+        self.transport.with(|transport| transport.node_id())
     }
 
     pub(crate) fn addr(&self) -> SocketAddr {
-        self.transport.local_addr()
+        self.transport.with(|transport| transport.local_addr())
     }
 
     pub(crate) fn dial(&self, other: &Node) {
@@ -70,14 +161,8 @@ impl Node {
     }
 
     /// The next event that `wanted` makes something of; the ones before it are forgotten.
-    pub(crate) async fn until<T>(&mut self, wanted: impl FnMut(&TransportEvent) -> Option<T>) -> T {
-        self.until_taking(usize::MAX, wanted).await
-    }
-
-    /// As [`Node::until`], taking at most so many data frames at a time.
-    pub(crate) async fn until_taking<T>(
+    pub(crate) async fn until<T>(
         &mut self,
-        data_max: usize,
         mut wanted: impl FnMut(&TransportEvent) -> Option<T>,
     ) -> T {
         loop {
@@ -86,22 +171,18 @@ impl Node {
                     return found;
                 }
             }
-            let mut batch = Vec::new();
-            let more = self.events.recv_many(&mut batch, data_max);
-            let open = timeout(PATIENCE, more)
+            let batch = timeout(PATIENCE, self.events.recv())
                 .await
                 .expect("what the test waits for should have happened");
-            assert!(open, "the transport was closed");
-            self.note(batch);
+            self.note(batch.expect("the transport is open"));
         }
     }
 
     /// Counts all events so far, also those that no test has waited for.
     pub(crate) fn counts(&mut self) -> EventCounts {
-        let mut cx = Context::from_waker(Waker::noop());
-        let mut batch = Vec::new();
-        while self.events.poll_recv_many(&mut cx, &mut batch, usize::MAX) == Poll::Ready(true) {}
-        self.note(batch);
+        while let Ok(batch) = self.events.try_recv() {
+            self.note(batch);
+        }
         self.counts
     }
 
@@ -119,11 +200,13 @@ impl Node {
     }
 
     pub(crate) async fn link_up(&mut self) -> Link {
-        self.until(|event| match event {
+        let link = self.until(|event| match event {
             TransportEvent::LinkUp { link, .. } => Some(link.clone()),
             _ => None,
-        })
-        .await
+        });
+        let link = link.await;
+        let transport = self.transport.clone();
+        Link { transport, link }
     }
 
     pub(crate) async fn link_down(&mut self) -> LinkEnd {
@@ -144,16 +227,12 @@ impl Node {
         .await
     }
 
-    /// The transport alone, with its events dropped.
-    pub(crate) fn deaf(self) -> Transport {
-        self.transport
-    }
-
-    /// Everything that is left when the transport has been closed.
-    pub(crate) async fn rest(mut self) -> Vec<TransportEvent> {
-        let mut rest = Vec::from(self.told);
-        while self.events.recv_many(&mut rest, usize::MAX).await {}
-        rest
+    /// Closes the transport, and returns the events that no test has waited for.
+    pub(crate) async fn close(&mut self, reason: &str) -> Vec<TransportEvent> {
+        self.transport.with(|transport| transport.close(reason));
+        self.task.join_next().await;
+        self.counts();
+        std::mem::take(&mut self.told).into()
     }
 }
 

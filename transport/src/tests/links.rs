@@ -1,14 +1,14 @@
 //! Links between nodes that behave.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::harness::{Node, PATIENCE, config, linked, mesh, ordered_keys};
+use super::harness::{Link, Node, PATIENCE, config, linked, mesh, ordered_keys};
 use crate::event::{DialError, LinkEnd, StreamKind, TransportEvent};
 use crate::problem::code;
-use crate::{BindError, CloseCode, Link, NodeKey, Socket, Transport, TransportConfig};
+use crate::{BindError, CloseCode, NodeKey, Socket, Transport, TransportConfig};
 
 fn pattern(length: usize, salt: usize) -> Bytes {
     (0..length).map(|index| (index * 31 + salt) as u8).collect()
@@ -76,42 +76,16 @@ async fn frames_of_all_sizes_arrive_in_order_on_every_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn queued_frames_go_out_when_flushed_or_when_events_are_asked_for() {
-    let (mut a, to_b, mut b, to_a) = linked().await;
-    // More than QUIC takes on at once: the rest must go out by itself.
+async fn more_frames_than_quic_accepts_at_once_go_out_by_themselves() {
+    let (_a, to_b, mut b, _to_a) = linked().await;
+    let body = pattern(100_000, 0);
     for number in 0..200u32 {
         let head = Bytes::copy_from_slice(&number.to_le_bytes());
-        to_b.queue_frame(StreamKind::Data, head, pattern(100_000, 0));
+        to_b.send_frame(StreamKind::Data, head, body.clone());
     }
-    a.transport.flush();
     for number in 0..200u32 {
         assert_eq!(b.frame(StreamKind::Data).await[..4], number.to_le_bytes());
     }
-    // The answer makes `a` poll for events, which sends the queued frame.
-    to_b.queue_frame(
-        StreamKind::Control,
-        Bytes::new(),
-        Bytes::from_static(b"question"),
-    );
-    let answer = async {
-        assert_eq!(b.frame(StreamKind::Control).await, "question");
-        to_a.send_frame(
-            StreamKind::Control,
-            Bytes::new(),
-            Bytes::from_static(b"answer"),
-        );
-    };
-    let (got, ()) = tokio::join!(a.frame(StreamKind::Control), answer);
-    assert_eq!(got, "answer");
-}
-
-#[tokio::test]
-async fn a_transport_ends_when_its_events_are_dropped() {
-    let (a, _to_b, mut b, _to_a) = linked().await;
-    let _transport = a.deaf();
-    let reason = "the node has stopped".to_owned();
-    let code = code::CLOSING.into_inner();
-    assert_eq!(b.link_down().await, LinkEnd::ClosedByPeer { code, reason });
 }
 
 #[tokio::test]
@@ -123,9 +97,7 @@ async fn datagrams_arrive() {
     };
     to_b.send_datagram(Bytes::from_static(b"ping"));
     assert_eq!(b.until(datagram).await, "ping");
-    let largest = to_b.connection().max_datagram_size().unwrap();
-    assert!(largest >= 1178, "SWIM's packets must fit: {largest}");
-    to_b.send_datagram(pattern(largest + 1, 0));
+    to_b.send_datagram(pattern(to_b.stats().mtu.into(), 0));
     to_b.send_datagram(Bytes::from_static(b"after an oversized one"));
     assert_eq!(b.until(datagram).await, "after an oversized one");
 }
@@ -140,7 +112,10 @@ async fn loopback_has_large_packets_from_the_start() {
 /// Waits until every dial of these nodes has become a link, lost to another connection, or failed.
 async fn settle(nodes: [&Node; 2]) {
     let began = Instant::now();
-    while nodes.iter().any(|node| node.transport.is_dialling()) {
+    while nodes
+        .iter()
+        .any(|node| node.transport.with(|transport| transport.is_dialling()))
+    {
         assert!(began.elapsed() < PATIENCE, "a dial does not end");
         tokio::task::yield_now().await;
     }
@@ -218,12 +193,11 @@ async fn dials_from_both_ends_to_several_addresses_change_no_link() {
 
 #[tokio::test]
 async fn closing_ends_every_link_and_then_the_events() {
-    let (a, _to_b, mut b, _to_a) = linked().await;
-    a.transport.close("the day is over").await;
+    let (mut a, _to_b, mut b, _to_a) = linked().await;
+    let rest = a.close("the day is over").await;
     let reason = "the day is over".to_owned();
     let code = code::CLOSING.into_inner();
     assert_eq!(b.link_down().await, LinkEnd::ClosedByPeer { code, reason });
-    let rest = a.rest().await;
     let ended = |event: &TransportEvent| {
         matches!(
             event,
@@ -234,17 +208,17 @@ async fn closing_ends_every_link_and_then_the_events() {
         )
     };
     assert!(matches!(&rest[..], [event] if ended(event)), "{rest:?}");
+    UdpSocket::bind(a.addr()).expect("the socket is closed");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dials_to_one_address_are_merged() {
     let mut a = Node::start();
-    // Each dial of port 0 that is carried out fails at once.
-    let addr = SocketAddr::from(([127, 0, 0, 1], 0));
-    a.transport.dial(addr, None);
-    a.transport.dial(addr, None);
-    a.until(dial_failed).await;
-    tokio::task::yield_now().await;
+    let mute = UdpSocket::bind("127.0.0.1:0").unwrap();
+    for _ in 0..2 {
+        a.transport.dial(mute.local_addr().unwrap(), None);
+    }
+    tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(a.counts().dials_failed, 1);
 }
 
@@ -342,7 +316,7 @@ async fn a_node_that_was_replaced_behind_a_forwarded_port_is_reached_from_anothe
     let to_b = a.link_up().await;
     to_b.send_frame(StreamKind::Data, Bytes::new(), Bytes::from_static(b"hello"));
     assert_eq!(b.frame(StreamKind::Data).await, "hello");
-    a.transport.close("the end").await;
+    a.close("the end").await;
     assert!(matches!(b.link_down().await, LinkEnd::ClosedByPeer { .. }));
 }
 
@@ -393,6 +367,7 @@ async fn a_closing_link_delivers_what_was_sent_before() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn control_does_not_wait_behind_data_that_is_not_taken() {
     let (_a, to_b, mut b, _to_a) = linked().await;
+    b.transport.take_at_most(0);
     let megabyte = pattern(1 << 20, 0);
     for _ in 0..64 {
         to_b.send_frame(StreamKind::Data, Bytes::new(), megabyte.clone());
@@ -404,7 +379,7 @@ async fn control_does_not_wait_behind_data_that_is_not_taken() {
     );
     to_b.send_datagram(Bytes::from_static(b"urgent too"));
     let mut urgent = 0;
-    b.until_taking(0, |event| {
+    b.until(|event| {
         assert!(!matches!(
             event,
             TransportEvent::Frame {
@@ -426,7 +401,8 @@ async fn control_does_not_wait_behind_data_that_is_not_taken() {
         "the sender should be held back, it sent {sent}"
     );
     let mut data = 0;
-    b.until_taking(4, |event| {
+    b.transport.take_at_most(4);
+    b.until(|event| {
         data += usize::from(matches!(event, TransportEvent::Frame { .. }));
         (data == 64).then_some(())
     })
@@ -514,15 +490,11 @@ async fn live_and_die(config: TransportConfig, stays: &mut Node) -> Link {
             .enable_all()
             .build()
             .unwrap();
-        let node = runtime.block_on(async {
+        runtime.block_on(async {
             let mut node = Node::with_config(config);
             node.transport.dial(addr, None);
             node.frame(StreamKind::Control).await;
-            node
         });
-        // Nothing of the node runs from here on.
-        drop(runtime);
-        drop(node);
     });
     let link = stays.link_up().await;
     link.send_frame(

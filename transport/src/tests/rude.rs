@@ -6,9 +6,8 @@ use bytes::Bytes;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream, TokioRuntime, VarInt};
 use tokio::time::timeout;
 
-use super::harness::{Node, PATIENCE, config, mesh, ordered_keys};
+use super::harness::{Link, Node, PATIENCE, config, mesh, ordered_keys};
 use crate::event::{DialError, LinkEnd, RefusalReason, StreamKind, TransportEvent};
-use crate::link::Link;
 use crate::peers::Proposal;
 use crate::preface::Preface;
 use crate::problem::code;
@@ -18,7 +17,7 @@ use crate::version::Version;
 
 /// One connection to a node, made by hand, with the greater node id, so that the node decides.
 struct Rude {
-    _endpoint: Endpoint,
+    endpoint: Endpoint,
     connection: Connection,
     control: SendStream,
     /// What the node holds of it, once it is the link.
@@ -37,7 +36,7 @@ impl Rude {
         let connection = connecting.unwrap().await.unwrap();
         let control = connection.open_uni().await.unwrap();
         Rude {
-            _endpoint: endpoint,
+            endpoint,
             connection,
             control,
             link: None,
@@ -54,9 +53,13 @@ impl Rude {
                 oldest: 1,
             },
         };
-        preface.write(&mut rude.control).await.unwrap();
+        let preface = preface.encode();
+        rude.control
+            .write_all(preface.as_flattened())
+            .await
+            .unwrap();
         let mut control = rude.connection.accept_uni().await.unwrap();
-        Preface::read(&mut control).await.unwrap();
+        control.read_exact(&mut [0; 24]).await.unwrap();
         rude.link = Some(node.link_up().await);
         (rude, control)
     }
@@ -148,6 +151,33 @@ async fn a_peer_that_stops_reading_a_stream_has_no_link() {
         }
     }
     assert_violation(&mut node, &rude, "it stopped reading").await;
+}
+
+#[tokio::test]
+async fn unread_control_frames_do_not_pile_up() {
+    let mut node = polite();
+    let (rude, _control) = Rude::link(&mut node).await;
+    let link = rude.link.as_ref().expect("it is up");
+    let frame = Bytes::from(vec![0; 1 << 20]);
+    for _ in 0..17 {
+        link.send_frame(StreamKind::Control, Bytes::new(), frame.clone());
+    }
+    assert_violation(&mut node, &rude, "it leaves urgent frames unread").await;
+}
+
+#[tokio::test]
+async fn a_peer_that_moves_to_another_port_keeps_its_link() {
+    let mut node = polite();
+    let (mut rude, mut control) = Rude::link(&mut node).await;
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    rude.endpoint.rebind(socket).unwrap();
+    rude.control.write_all(&[1, 0, 0, 0, 7]).await.unwrap();
+    assert_eq!(node.frame(StreamKind::Control).await, [7][..]);
+    let link = rude.link.as_ref().expect("it is up");
+    link.send_frame(StreamKind::Control, Bytes::new(), Bytes::from_static(&[8]));
+    let mut answer = [0; 5];
+    let read = timeout(PATIENCE, control.read_exact(&mut answer)).await;
+    assert!(matches!(read, Ok(Ok(()))) && answer == [1, 0, 0, 0, 8]);
 }
 
 #[tokio::test]

@@ -6,10 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::harness::{Node, config, mesh};
+use super::harness::{Link, Node, config, mesh};
 use super::wire::{Packet, Weather, Wire};
 use crate::event::{LinkEnd, StreamKind, TransportEvent};
-use crate::{CloseCode, Link, NodeKey};
+use crate::{CloseCode, NodeKey};
 
 const LAN: Weather = Weather {
     latency: Duration::from_micros(300),
@@ -53,6 +53,10 @@ async fn on_an_ethernet_packets_grow_to_what_it_carries() {
     let wire = Wire::new(LAN);
     let (_a, link, mut b) = linked(&wire).await;
     assert_eq!(link.stats().mtu, 1200);
+    // SWIM's packets fit from the start.
+    link.send_datagram(Bytes::from(vec![7; 1_150]));
+    let datagram = |event: &_| matches!(event, TransportEvent::Datagram { .. }).then_some(());
+    b.until(datagram).await;
     send_frames(&link, &mut b, 1000).await;
     let mtu = link.stats().mtu;
     assert!((1400..=1472).contains(&mtu), "{mtu}");
@@ -86,9 +90,9 @@ async fn an_idle_link_stays_up_and_a_silent_peer_is_noticed() {
 async fn a_close_is_no_violation_whichever_packet_is_the_last_to_arrive() {
     for packets in 0..12 {
         let wire = Wire::new(LAN);
-        let (a, _link, mut b) = linked(&wire).await;
+        let (mut a, _link, mut b) = linked(&wire).await;
         wire.cut_after(packets);
-        a.transport.close("the day is over").await;
+        a.close("the day is over").await;
         let why = b.link_down().await;
         let fair = matches!(why, LinkEnd::ClosedByPeer { .. } | LinkEnd::TimedOut);
         assert!(fair, "after {packets} packets: {why}");
@@ -114,6 +118,42 @@ async fn the_next_link_knows_of_a_reduced_path_mtu() {
         b.link_down().await;
     }
     assert_eq!(began_with, [false, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_for_one_peer_does_not_hold_up_the_frames_for_another() {
+    let wire = Wire::new(LAN);
+    let (mut a, to_b, mut b) = linked(&wire).await;
+    let mut c = node(&wire, 3);
+    a.dial(&c);
+    let to_c = a.link_up().await;
+    // Both congestion windows are wide open.
+    send_frames(&to_b, &mut b, 1000).await;
+    send_frames(&to_c, &mut c, 1000).await;
+    let before = wire.trace().len();
+    for link in [&to_b, &to_c] {
+        link.send_frame(
+            StreamKind::Data,
+            Bytes::new(),
+            Bytes::from(vec![7; 4 << 20]),
+        );
+    }
+    c.frame(StreamKind::Data).await;
+    let sent = wire.trace().split_off(before);
+    let sent = Vec::from_iter(sent.iter().filter(|packet| packet.1 == a.addr()).take(400));
+    let to_c = sent.iter().filter(|packet| packet.2 == c.addr()).count();
+    assert!((150..=250).contains(&to_c), "{to_c} of 400");
+}
+
+#[tokio::test(start_paused = true)]
+async fn packets_that_find_the_socket_full_are_not_lost() {
+    let wire = Wire::new(LAN);
+    let (_a, link, mut b) = linked(&wire).await;
+    sleep(Duration::from_secs(3)).await;
+    wire.refuse_one_send_in(3);
+    let lost = link.stats().packets_lost;
+    send_frames(&link, &mut b, 200).await;
+    assert_eq!(link.stats().packets_lost, lost);
 }
 
 /// A scenario with three nodes; returns the packets that they sent.
@@ -146,8 +186,8 @@ async fn story() -> Vec<Packet> {
         })
         .await;
     }
-    for node in &nodes {
-        node.transport.close("the story is over").await;
+    for node in &mut nodes {
+        node.close("the story is over").await;
     }
     wire.trace()
 }

@@ -50,8 +50,7 @@ async fn another_secret_is_refused_at_both_ends() {
 
 fn speaking(version: Version, alpn: Vec<Vec<u8>>) -> Node {
     let config = config(mesh(&NodeKey::generate()), 1);
-    let (transport, events) = Transport::bind_speaking(config, version, alpn).unwrap();
-    Node::of(transport, events)
+    Node::of(Transport::bind_speaking(config, version, alpn).unwrap())
 }
 
 fn names_releases(other: &str, reader: &str) -> String {

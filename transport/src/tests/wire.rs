@@ -3,19 +3,17 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, TokioRuntime, UdpPoller};
+use quinn_proto::Transmit;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::Socket;
-use crate::shared::lock;
+use crate::{DatagramSocket, Received, Socket};
 
 /// How a network treats packets.
 #[derive(Clone, Copy)]
@@ -35,6 +33,9 @@ struct State {
     start: Instant,
     ports: BTreeMap<SocketAddr, Port>,
     sent: u64,
+    calls: u64,
+    /// One call in so many finds the socket full; 0 for none.
+    refused_one_in: u64,
     /// The last packet that arrives.
     last: u64,
     trace: Vec<Packet>,
@@ -42,7 +43,12 @@ struct State {
 
 /// A packet that was sent: when, from where, to where, and how large.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Packet(Duration, SocketAddr, SocketAddr, usize);
+pub(crate) struct Packet(
+    Duration,
+    pub(crate) SocketAddr,
+    pub(crate) SocketAddr,
+    usize,
+);
 
 #[derive(Default)]
 struct Port {
@@ -58,6 +64,8 @@ impl Wire {
             start: Instant::now(),
             ports: BTreeMap::new(),
             sent: 0,
+            calls: 0,
+            refused_one_in: 0,
             last: u64::MAX,
             trace: Vec::new(),
         })))
@@ -65,15 +73,12 @@ impl Wire {
 
     /// A socket with this address.
     pub(crate) fn socket(&self, addr: SocketAddr) -> Socket {
-        lock(&self.0).ports.insert(addr, Port::default());
-        Socket::Abstract {
-            socket: Arc::new(WireSocket {
-                addr,
-                state: self.0.clone(),
-                arrival: Mutex::new(Box::pin(sleep_until(Instant::now()))),
-            }),
-            runtime: Arc::new(TokioRuntime),
-        }
+        self.0.lock().unwrap().ports.insert(addr, Port::default());
+        Socket::Simulated(Box::new(WireSocket {
+            addr,
+            state: self.0.clone(),
+            arrival: Box::pin(sleep_until(Instant::now())),
+        }))
     }
 
     /// Loses every packet from here on.
@@ -83,18 +88,22 @@ impl Wire {
 
     /// Lets so many more packets through, and loses every one after them.
     pub(crate) fn cut_after(&self, packets: u64) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock().unwrap();
         state.last = state.sent + packets;
     }
 
     /// Carries packets of at most so many bytes from here on.
     pub(crate) fn narrow(&self, packet_bytes_max: usize) {
-        lock(&self.0).weather.packet_bytes_max = packet_bytes_max;
+        self.0.lock().unwrap().weather.packet_bytes_max = packet_bytes_max;
+    }
+
+    pub(crate) fn refuse_one_send_in(&self, calls: u64) {
+        self.0.lock().unwrap().refused_one_in = calls;
     }
 
     /// Every packet that was sent.
     pub(crate) fn trace(&self) -> Vec<Packet> {
-        lock(&self.0).trace.clone()
+        self.0.lock().unwrap().trace.clone()
     }
 }
 
@@ -123,81 +132,54 @@ impl State {
 struct WireSocket {
     addr: SocketAddr,
     state: Arc<Mutex<State>>,
-    arrival: Mutex<Pin<Box<Sleep>>>,
+    arrival: Pin<Box<Sleep>>,
 }
 
-impl AsyncUdpSocket for WireSocket {
-    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(AlwaysWritable)
+impl DatagramSocket for WireSocket {
+    fn local_addr(&self) -> SocketAddr {
+        self.addr
     }
 
-    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let size = transmit.segment_size.unwrap_or(transmit.contents.len());
-        let mut state = lock(&self.state);
-        for packet in transmit.contents.chunks(size) {
-            state.send(self.addr, transmit.destination, packet);
+    fn try_send(&mut self, transmit: &Transmit, contents: &[u8]) -> io::Result<()> {
+        let mut state = self.state.lock().unwrap();
+        state.calls += 1;
+        if state.refused_one_in > 0 && state.calls.is_multiple_of(state.refused_one_in) {
+            return Err(io::ErrorKind::WouldBlock.into());
         }
+        state.send(self.addr, transmit.destination, contents);
         Ok(())
     }
 
     fn poll_recv(
-        &self,
+        &mut self,
         cx: &mut Context<'_>,
-        bufs: &mut [IoSliceMut<'_>],
-        meta: &mut [RecvMeta],
-    ) -> Poll<io::Result<usize>> {
-        let now = Instant::now();
-        let mut state = lock(&self.state);
+        into: &mut Vec<Received>,
+    ) -> Poll<io::Result<()>> {
+        let mut state = self.state.lock().unwrap();
         let port = state.ports.entry(self.addr).or_default();
-        let mut count = 0;
-        while let Some(first) = port.coming.first_entry()
-            && first.key().0 <= now
-            && count < bufs.len()
-        {
-            let (from, contents) = first.remove();
-            bufs[count][..contents.len()].copy_from_slice(&contents);
-            meta[count] = RecvMeta {
-                addr: from,
-                len: contents.len(),
-                stride: contents.len(),
-                ..RecvMeta::default()
-            };
-            count += 1;
-        }
-        if count > 0 {
-            return Poll::Ready(Ok(count));
-        }
         port.reader = Some(cx.waker().clone());
-        if let Some(((due, _), _)) = port.coming.first_key_value() {
-            let mut arrival = lock(&self.arrival);
-            arrival.as_mut().reset(*due);
-            if arrival.as_mut().poll(cx).is_ready() {
-                cx.waker().wake_by_ref();
-            }
+        let Some(first) = port.coming.first_entry() else {
+            return Poll::Pending;
+        };
+        let (due, _) = *first.key();
+        if due > Instant::now() {
+            self.arrival.as_mut().reset(due);
+            ready!(self.arrival.as_mut().poll(cx));
         }
-        Poll::Pending
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.addr)
-    }
-
-    fn may_fragment(&self) -> bool {
-        false
+        let (from, contents) = first.remove();
+        into.push(Received {
+            from,
+            to: None,
+            ecn: None,
+            packet_bytes: contents.len(),
+            contents: contents[..].into(),
+        });
+        Poll::Ready(Ok(()))
     }
 }
 
 impl fmt::Debug for WireSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "WireSocket({})", self.addr)
-    }
-}
-
-#[derive(Debug)]
-struct AlwaysWritable;
-
-impl UdpPoller for AlwaysWritable {
-    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
     }
 }

@@ -70,7 +70,11 @@ impl Driver {
             self.shared.restrictions.set_own(may.clone());
             // A peer goes by the credential with which the link was opened.
             for link in self.links.values() {
-                link.close(CLOSE_SEVERED, "this process has another credential");
+                self.transport.close_link(
+                    link,
+                    CLOSE_SEVERED,
+                    "this process has another credential",
+                );
             }
         }
         let expires = trust.expires_unix_s();
@@ -85,9 +89,7 @@ impl Driver {
 
     /// Closes a link whose credential or secret has ended.
     pub(super) fn review(&mut self, link: &Link) {
-        if let Some(transport) = &self.transport {
-            transport.review(link);
-        }
+        self.transport.review(link);
         if link.may().is_guest() {
             self.access
                 .review_at

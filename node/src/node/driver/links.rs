@@ -3,8 +3,7 @@
 //! Failed dials are recorded here too, to explain why a node has not joined its mesh.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -114,7 +113,8 @@ impl Driver {
 
     /// Tells a node that it cannot become a member. Otherwise it would see the whole mesh, and no member would see it.
     fn refuse_beyond_limit(&mut self, link: &Link) {
-        link.close(
+        self.transport.close_link(
+            link,
             CloseCode::MESH_FULL,
             "the mesh has as many members as it admits",
         );
@@ -176,7 +176,7 @@ impl Driver {
 
     /// Queues a frame until the transport is flushed.
     pub(super) fn send_frame(
-        &self,
+        &mut self,
         link: LinkId,
         stream_kind: StreamKind,
         head: Bytes,
@@ -189,64 +189,32 @@ impl Driver {
         };
         // If the link is gone, the session resends the frame over the next link.
         if let Some(link) = self.links.get(&link) {
-            link.queue_frame(stream_kind, head, body);
+            self.transport.send_frame(link, stream_kind, head, body);
         }
     }
 
-    pub(super) fn send_datagram(&self, link: LinkId, bytes: Bytes) {
+    pub(super) fn send_datagram(&mut self, link: LinkId, bytes: Bytes) {
         if let Some(link) = self.links.get(&link) {
-            link.send_datagram(bytes);
+            self.transport.send_datagram(link, bytes);
         }
     }
 
-    pub(super) fn dial(&self, addr: SocketAddr, peer: Option<NodeId>) {
-        if let Some(transport) = &self.transport {
-            transport.dial(addr, peer);
-        }
-    }
-
-    #[cold]
-    pub(super) fn knock(&self, addr: SocketAddr) {
-        if let Some(transport) = &self.transport {
-            transport.knock(addr);
-        }
-    }
-
-    /// Closes every link, and waits until the address is free if another node may want it.
+    /// Closes every link, and then the socket.
     pub(super) async fn close_transport(&mut self) {
-        let Some(transport) = self.transport.take() else {
-            return;
-        };
-        transport.close(LEAVING).await;
-        let addr = transport.local_addr();
-        drop(transport);
+        self.transport.close(LEAVING);
         self.links.clear();
-        let mut left = Vec::new();
-        while self.events.recv_many(&mut left, usize::MAX).await {
-            left.clear();
-        }
-        if !self.has_fixed_port {
-            return;
-        }
-        // The endpoint drops its socket in a task of its own, without notice: usually within milliseconds, or after seconds if a handshake was in progress.
-        let free = async {
-            while is_in_use(addr) {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        if tokio::time::timeout(SOCKET_RELEASE_TIMEOUT, free)
-            .await
-            .is_err()
-        {
-            tracing::debug!(%addr, "the socket is still in use");
+        let mut events = Vec::new();
+        while self.transport.recv_many(&mut events, usize::MAX).await {
+            events.clear();
         }
     }
 
     /// Closes the link to a peer without the engine having asked for it.
     #[cfg(feature = "simulation")]
-    pub(super) fn sever(&self, peer: NodeId) {
+    pub(super) fn sever(&mut self, peer: NodeId) {
         if let Some(link) = self.links.values().find(|link| link.peer() == peer) {
-            link.close(CLOSE_SEVERED, "the simulation");
+            self.transport
+                .close_link(link, CLOSE_SEVERED, "the simulation");
         }
     }
 
@@ -277,29 +245,23 @@ impl Driver {
         let is_strict = self.now < self.round_trips.strict_until;
         let rtt_max = if is_strict { STRICT_RTT_MAX } else { RTT_MAX };
         for link in self.links.values() {
-            if link.stats().rtt > rtt_max {
-                link.close(CLOSE_SEVERED, "its round trip is implausible");
+            if self.transport.stats(link).rtt > rtt_max {
+                self.transport
+                    .close_link(link, CLOSE_SEVERED, "its round trip is implausible");
             }
         }
     }
 
-    pub(super) fn close_link(&self, link: LinkId, reason: &CloseReason) {
+    pub(super) fn close_link(&mut self, link: LinkId, reason: &CloseReason) {
         let (code, text) = match reason {
             CloseReason::Idle => (CLOSE_IDLE, IDLE),
             CloseReason::Violation(what) => (CLOSE_VIOLATION, *what),
             CloseReason::Stalled => (CLOSE_SEVERED, "its session has to resume"),
         };
         if let Some(link) = self.links.get(&link) {
-            link.close(code, text);
+            self.transport.close_link(link, code, text);
         }
     }
-}
-
-/// Whether some socket has this address.
-///
-/// An address that cannot be bound for another reason, because its interface is gone or the process has given up its privileges, does not become free by waiting.
-fn is_in_use(addr: SocketAddr) -> bool {
-    UdpSocket::bind(addr).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
 /// The engine's name for one of the transport's streams.
@@ -376,25 +338,12 @@ const STRICT_RTT_MAX: Duration = Duration::from_secs(1);
 const STRICT_RTT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// One sample moves the estimate by an eighth, so a shorter pause stays below [`STRICT_RTT_MAX`].
 const PAUSE_MIN: Duration = Duration::from_secs(8);
-/// How long a node that closes waits for its socket to be gone.
-const SOCKET_RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 /// A node that all seeds refuse for this long will not join by waiting: nodes that are started together have the same secret by then.
 const REFUSED_MIN: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_an_address_that_a_socket_has_is_in_use() {
-        let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
-        let addr = socket.local_addr().expect("it is bound");
-        assert!(is_in_use(addr));
-        drop(socket);
-        assert!(!is_in_use(addr));
-        // No host has this address (RFC 5737), like that of an interface that is gone.
-        assert!(!is_in_use(([192, 0, 2, 1], 7400).into()));
-    }
 
     #[test]
     fn joining_fails_when_all_seeds_refuse_for_long() {

@@ -299,7 +299,7 @@ impl Driver {
                 self.links
                     .get(&link)
                     .map_or(LinkState::Down, |link| LinkState::Direct {
-                        rtt: link.stats().rtt,
+                        rtt: self.transport.stats(link).rtt,
                     })
             }
             Reach::Over(relay) => LinkState::Via(relay),

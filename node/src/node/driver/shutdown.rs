@@ -167,7 +167,11 @@ impl Driver {
             // The delay of a route over other nodes is unknown, and an idle-closed link has to be reopened first.
             return ANNOUNCE_MAX;
         }
-        let longest = self.links.values().map(|link| link.stats().rtt).max();
+        let longest = self
+            .links
+            .values()
+            .map(|link| self.transport.stats(link).rtt)
+            .max();
         longest.map_or(Duration::ZERO, |rtt| {
             ANNOUNCE_MAX.min(2 * rtt + ANNOUNCE_MARGIN)
         })

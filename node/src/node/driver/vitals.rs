@@ -56,7 +56,7 @@ impl Driver {
         losses.links.retain(|id, _| self.links.contains_key(id));
         let mut lossy = Vec::new();
         for (id, link) in &self.links {
-            let stats = link.stats();
+            let stats = self.transport.stats(link);
             let history = losses.links.entry(*id).or_default();
             if history.review(stats.packets_sent, stats.packets_lost) {
                 lossy.push(link.peer());

@@ -2,10 +2,9 @@
 
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::pin::Pin;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use rolecast_transport::Tasks;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument as _, Span};
@@ -16,17 +15,36 @@ use crate::runtime::clock::deadline_in;
 /// Where the node's tasks and timers run.
 #[derive(Default)]
 pub(super) struct Executor {
-    tasks: OnceLock<Spawner>,
+    tasks: OnceLock<Tasks>,
     /// Set only if the node has a runtime of its own.
     own_runtime: OnceLock<Handle>,
 }
 
 /// Where tasks are started.
-struct Spawner(Tasks);
+#[derive(Clone)]
+pub(crate) enum Tasks {
+    Tokio(Handle),
+    /// In a simulated process, which may hold them up or end them.
+    #[cfg_attr(not(feature = "simulation"), expect(dead_code))]
+    Simulated(Spawner),
+}
+
+/// Starts a task of a simulated process.
+#[cfg_attr(not(feature = "simulation"), expect(unreachable_pub))]
+pub type Spawner = Arc<dyn Fn(Pin<Box<dyn Future<Output = ()> + Send>>) + Send + Sync>;
 
 // Spawning a task leaves no state half changed.
-impl UnwindSafe for Spawner {}
-impl RefUnwindSafe for Spawner {}
+impl UnwindSafe for Tasks {}
+impl RefUnwindSafe for Tasks {}
+
+impl Tasks {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        match self {
+            Tasks::Tokio(runtime) => drop(runtime.spawn(task)),
+            Tasks::Simulated(spawn) => spawn(Box::pin(task)),
+        }
+    }
+}
 
 impl Shared {
     /// Records that the node has a runtime of its own.
@@ -38,12 +56,12 @@ impl Shared {
     /// Sets where the node's tasks run.
     pub(crate) fn set_tasks(&self, tasks: Tasks) {
         // This is the only place that sets it.
-        let _ = self.executor.tasks.set(Spawner(tasks));
+        let _ = self.executor.tasks.set(tasks);
     }
 
     /// Spawns a task of the node. The task has to end when the node closes.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(Spawner(tasks)) = self.executor.tasks.get() {
+        if let Some(tasks) = self.executor.tasks.get() {
             // Most jobs that wait have no span, and there may be a million.
             match Span::current() {
                 span if span.is_none() => tasks.spawn(task),
@@ -58,7 +76,7 @@ impl Shared {
 
     /// Spawns a task outside the caller's tracing span. A task that serves later callers too must not keep that span open.
     pub(crate) fn spawn_without_span(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(Spawner(tasks)) = self.executor.tasks.get() {
+        if let Some(tasks) = self.executor.tasks.get() {
             tasks.spawn(task);
         }
     }
