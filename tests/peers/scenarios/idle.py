@@ -70,7 +70,7 @@ def start_groups(lab: Trial, case: str, count: int, has_consensus: bool) -> list
     for client in clients:
         client.expect("ready")
     mesh.await_members()
-    nats_name = lab.options.nats_name("jetstream" if has_consensus else "nats")
+    nats_name = lab.options.peer_name("jetstream" if has_consensus else "nats")
     groups = [Group(case, "rolecast", mesh.servers), Group(case, nats_name, nats.servers + clients)]
     if clients:
         groups.append(Group(case, f"{nats_name}-servers-alone", nats.servers))

@@ -27,8 +27,8 @@ def systems(options: Options) -> Systems:
     """
     return {
         "rolecast": measure_rolecast,
-        options.nats_name("jetstream-r3-sync-always"): measure_syncing_jetstream,
-        options.nats_name("jetstream-r3-sync-default"): measure_jetstream,
+        options.peer_name("jetstream-r3-sync-always"): measure_syncing_jetstream,
+        options.peer_name("jetstream-r3-sync-default"): measure_jetstream,
         "append-and-fsync": measure_disk,
     }
 

@@ -33,7 +33,7 @@ def systems(options: Options) -> Systems:
     """
     return {
         "rolecast": measure_rolecast,
-        options.nats_name("jetstream-r3-memory"): measure_jetstream,
+        options.peer_name("jetstream-r3-memory"): measure_jetstream,
     }
 
 

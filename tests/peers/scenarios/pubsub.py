@@ -1,90 +1,165 @@
-"""Publish/subscribe and requests: Rolecast, and NATS with async-nats."""
+"""Publish/subscribe and requests from Rust: Rolecast, its last release, Zenoh and NATS."""
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, dataclass
 from functools import partial
 
-from harness import Json
+from harness import HOST, Json, Process
 from options import Options
 from report import Figure, Systems
-from systems import BENCH_TIMEOUT_S, Nats, run_bench, run_clients
-from trial import Trial
+from systems import BENCH_TIMEOUT_S, Nats, as_assignments, make_certificates, per_second
+from trial import Trial, find_program
 
 # The server drops a connection for which more than this waits, and nothing is to be lost here.
-NATS_PATIENCE = 'max_pending: 4GB\nwrite_deadline: "60s"'
-REQUEST_SIZE = 64
-REQUESTS = 20_000
-REQUEST_CASE = f"requests of {REQUEST_SIZE} B, 1 in flight"
+NATS_PATIENCE = 'max_pending: 8GB\nwrite_deadline: "60s"'
+DURATION_MS = 2000
 
 
 @dataclass(frozen=True)
 class Fanout:
-    subs: int
-    size: int
-    count: int
+    size: int = 64
+    subs: int = 4
     names: int = 1
+    # These two are 0 or 1.
+    pattern: int = 0
+    headers: int = 0
+    tasks: int = 1
+    pause_us: int = 0
 
-    def __str__(self) -> str:
-        return f"{self.size} B, subscribers: {self.subs}, names: {self.names}"
+
+FANOUTS = {
+    "multicast to 4, 64 B": Fanout(),
+    "multicast to 4, 1 KiB": Fanout(size=1 << 10),
+    "multicast to 4, 64 KiB": Fanout(size=64 << 10),
+    "latency of a multicast to 4, 256 B": Fanout(size=256, pause_us=1000),
+    "100,000 names to a pattern": Fanout(subs=1, names=100_000, pattern=1),
+    "20,000 names, each subscribed": Fanout(subs=1, names=20_000),
+}
+OWN_FANOUTS = {
+    "multicast to 4, 64 B, two headers": Fanout(headers=1),
+    "multicast to 4, 64 B, 100 tasks": Fanout(tasks=100),
+}
 
 
-FANOUTS = (
-    Fanout(subs=4, size=1024, count=500_000),
-    Fanout(subs=4, size=64, count=2_000_000),
-    *(Fanout(subs=1, size=64, count=1_000_000, names=names) for names in (1, 1000, 100_000)),
-)
+class Group:
+    """The processes of one case. The others connect to the first, unless there is a server."""
+
+    def __init__(self, lab: Trial, program: str, host: str, server: str, has_tls: bool) -> None:
+        self._lab = lab
+        self._program = find_program(program)
+        self._host = host
+        self._first = server
+        self._has_tls = has_tls
+        self._processes: list[Process] = []
+
+    def start(self, part: str, **settings: object) -> Process:
+        listen = f"{self._host}:{self._lab.port()}"
+        settings |= {
+            "listen": listen,
+            "connect": self._first,
+            "tls": int(self._has_tls),
+            "ms": self._lab.options.scaled(DURATION_MS),
+        }
+        self._first = self._first or listen
+        process = self._lab.start(self._program, part, *as_assignments(settings))
+        self._processes.append(process)
+        return process
+
+    def close(self) -> None:
+        for process in self._processes:
+            process.kill()
+
+
+Groups = Callable[[], Group]
 
 
 def systems(options: Options) -> Systems:
-    """One process publishes at full speed, to one name or to many in turn, or sends requests.
+    """Programs with `#[tokio::main]` publish, send requests and take locks.
 
-    With many names, the subscriber holds one pattern for all of them. NATS runs without JetStream.
+    NATS runs without JetStream, and Zenoh in peer mode. Only Rolecast runs the cases with headers,
+    many tasks, receipts and locks.
     """
-    compared: Systems = {"rolecast": measure_rolecast}
-    if options.has_tls:
-        compared["nats-tls"] = partial(measure_nats, has_tls=True)
-    compared["nats"] = partial(measure_nats, has_tls=False)
-    return compared
+    return {
+        "rolecast": partial(measure_rolecast, program="load-rolecast"),
+        "rolecast-0.1.5": partial(measure_rolecast, program="load-rolecast-0.1.5"),
+        options.peer_name("zenoh"): measure_zenoh,
+        options.peer_name("nats"): measure_nats,
+    }
 
 
-def scaled(lab: Trial, count: int) -> int:
-    return count // 100 if lab.options.is_quick else count
+def measure_rolecast(lab: Trial, program: str) -> Iterator[Figure]:
+    groups = partial(Group, lab, program, lab.options.mesh_host, "", has_tls=True)
+    yield from measure_common(lab, groups)
+    for case, fanout in lab.options.chosen(OWN_FANOUTS):
+        yield measure_fanout(groups(), case, fanout)
+    for case, measure in lab.options.chosen(OWN_CALLS):
+        yield measure(lab, groups(), case)
 
 
-def measure_rolecast(lab: Trial) -> Iterator[Figure]:
-    for case in FANOUTS:
-        roles = {"roles": case.names} if case.names > 1 else {}
-        count = scaled(lab, case.count)
-        result = run_bench(lab, "fanout", subs=case.subs, size=case.size, count=count, **roles)
-        yield Figure(str(case), "deliveries_per_s", result["deliveries_per_s"])
-    count = scaled(lab, REQUESTS)
-    yield from times(run_bench(lab, "reqrep", size=REQUEST_SIZE, inflight=1, count=count))
+def measure_zenoh(lab: Trial) -> Iterator[Figure]:
+    make_certificates(lab)
+    return measure_common(lab, partial(Group, lab, "load-zenoh", HOST, "", lab.options.has_tls))
 
 
-def measure_nats(lab: Trial, has_tls: bool) -> Iterator[Figure]:
-    nats = Nats(lab, 1, allows_tls=has_tls, settings=NATS_PATIENCE)
-    for case in FANOUTS:
-        count = scaled(lab, case.count)
-        clients = [
-            nats.start_client(part, size=case.size, count=count, names=case.names)
-            for part in ["publish"] + ["subscribe"] * case.subs
-        ]
-        for client in clients:
-            client.expect("ready")
-        clients[0].tell("go")
-        results = [client.event(within=BENCH_TIMEOUT_S) for client in clients]
-        for client in clients:
-            client.kill()
-        took_ns = max(result["ended_ns"] for result in results) - results[0]["began_ns"]
-        yield Figure(str(case), "deliveries_per_s", case.subs * count * 1e9 / took_ns)
-    nats.start_client("reply").expect("ready")
-    sender = nats.start_client(
-        "request", size=REQUEST_SIZE, inflight=1, ms=lab.options.scaled(2000)
-    )
+def measure_nats(lab: Trial) -> Iterator[Figure]:
+    server = f"{HOST}:{Nats(lab, 1, settings=NATS_PATIENCE).ports[0]}"
+    return measure_common(lab, partial(Group, lab, "load-nats", HOST, server, lab.options.has_tls))
+
+
+def measure_common(lab: Trial, groups: Groups) -> Iterator[Figure]:
+    for case, fanout in lab.options.chosen(FANOUTS):
+        yield measure_fanout(groups(), case, fanout)
+    for case, tasks in lab.options.chosen({"requests, 1 in flight": 1, "requests, 64 in flight": 64}):
+        group = groups()
+        group.start("serve")
+        result = run_sender(group.start("request", size=64, tasks=tasks))
+        group.close()
+        yield Figure(case, "requests_per_s", per_second(result))
+
+
+def measure_fanout(group: Group, case: str, fanout: Fanout) -> Figure:
+    publisher = group.start("publish", **asdict(fanout))
+    publisher.expect("ready")
+    subscribers = [group.start("subscribe", **asdict(fanout)) for _ in range(fanout.subs)]
+    for subscriber in subscribers:
+        subscriber.expect("ready", within=BENCH_TIMEOUT_S)
+    publisher.tell("go")
+    sent = publisher.event(within=BENCH_TIMEOUT_S)
+    results = [subscriber.event(within=BENCH_TIMEOUT_S) for subscriber in subscribers]
+    group.close()
+    if fanout.pause_us:
+        return Figure(case, "p50_us", sum(result["p50_us"] for result in results) / fanout.subs)
+    ended_ns = max(result["ended_ns"] for result in results)
+    return Figure(case, "deliveries_per_s", fanout.subs * per_second(sent | {"ended_ns": ended_ns}))
+
+
+def measure_receipts(_: Trial, group: Group, case: str) -> Figure:
+    group.start("subscribe", names=1)
+    result = run_sender(group.start("receipts", size=64, tasks=1))
+    group.close()
+    return Figure(case, "messages_per_s", per_second(result))
+
+
+def measure_locks(lab: Trial, group: Group, case: str) -> Figure:
+    for seat in (1, 2, 3):
+        group.start("serve", seat=seat)
+    sender = group.start("lock", tasks=64)
     sender.expect("ready")
-    yield from times(run_clients([sender])[0])
+    before_us = lab.cpu_us()
+    sender.tell("go")
+    count = sender.event(within=BENCH_TIMEOUT_S)["count"]
+    used_us = lab.cpu_us() - before_us
+    group.close()
+    return Figure(case, "cpu_us", used_us / count)
 
 
-def times(result: Json) -> Iterator[Figure]:
-    for name in ("p50_us", "p99_us"):
-        yield Figure(REQUEST_CASE, name, result[name])
+OWN_CALLS = {
+    "awaiting each receipt": measure_receipts,
+    "locks, 64 in flight": measure_locks,
+}
+
+
+def run_sender(sender: Process) -> Json:
+    sender.expect("ready")
+    sender.tell("go")
+    return sender.event(within=BENCH_TIMEOUT_S)

@@ -24,8 +24,8 @@ def systems(options: Options) -> Systems:
     """
     return {
         "rolecast": measure_rolecast,
-        options.nats_name("nats-queue-group"): measure_queue_group,
-        options.nats_name("jetstream-work-queue"): measure_work_queue,
+        options.peer_name("nats-queue-group"): measure_queue_group,
+        options.peer_name("jetstream-work-queue"): measure_work_queue,
         "beanstalkd": measure_beanstalkd,
         "valkey-batched": measure_valkey,
     }

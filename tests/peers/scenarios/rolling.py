@@ -45,7 +45,7 @@ def systems(options: Options) -> Systems:
     """
     return {
         "rolecast": measure_rolecast,
-        options.nats_name("nats"): measure_nats,
+        options.peer_name("nats"): measure_nats,
         "etcd": measure_etcd,
     }
 

@@ -23,7 +23,7 @@ def systems(options: Options) -> Systems:
     return {
         "rolecast": partial(measure_bench, run=run_bench),
         "bare-quic": partial(measure_bench, run=run_bare_quic),
-        options.nats_name("nats"): measure_nats,
+        options.peer_name("nats"): measure_nats,
     }
 
 

@@ -5,8 +5,6 @@
 //! It ends when its standard input does.
 //! JetStream is spoken over its subjects, as its clients do underneath, so that the client costs as little as it can.
 
-mod fanout;
-
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -790,8 +788,6 @@ async fn run(part: &str, args: &Args, orders: &mut Orders) -> Result {
         "work" => work(args).await?,
         "request" => request(args, orders).await?,
         "reply" => reply(args).await?,
-        "publish" => fanout::publish(args, orders).await?,
-        "subscribe" => fanout::subscribe(args).await?,
         "drain" => drain(args, orders).await?,
         "start" => start(args, orders).await?,
         "send" => send(args, orders).await?,
