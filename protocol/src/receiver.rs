@@ -141,6 +141,8 @@ struct Marks {
     dest_set_needed: u32,
     /// The last message that was acknowledged to the origin.
     acked: u64,
+    /// The last message for whose acknowledgement the origin's program waits.
+    awaited: u64,
     /// The last message reported to the origin as received, whether or not the application has taken it.
     reported_held: u64,
     /// No message above this one is acknowledged, because there is no inbox to take it.
@@ -178,6 +180,7 @@ impl Marks {
             reported_held: start - 1,
             ack_limit: start - 1,
             reported_to_lagging: 0,
+            awaited: 0,
         }
     }
 

@@ -352,6 +352,8 @@ pub(crate) enum DataHead {
     BarrierReached { id: u64 },
     /// Takes the place of a call that was withdrawn before it was sent, or probes for silence. The receiver only acknowledges it.
     Blank,
+    /// The sender's program awaits a receipt, so the messages of its flow up to this one are acknowledged as soon as they are taken.
+    AckRequest { flow: FlowId, upto: u64 },
 }
 
 /// How a call ended at its holder.

@@ -419,7 +419,7 @@ impl Driver {
                 self.on_output(output);
             }
             // Flows that became writable send again, which may produce more outputs.
-            if !self.send_writable() && !self.rotate_flows() && !self.review_calls() {
+            if !self.send_writable() && !self.request_acks() && !self.rotate_flows() && !self.review_calls() {
                 break;
             }
         }

@@ -36,7 +36,9 @@ pub use crate::node::shared::executor::Spawner;
 pub use crate::runtime::clock::OwnClock;
 #[cfg(feature = "qlog")]
 pub use rolecast_transport::Qlog;
-pub use rolecast_transport::{Clock, DatagramSocket, NodeKey, Received};
+#[cfg(feature = "simulation")]
+pub use rolecast_transport::{Clock, Received};
+pub use rolecast_transport::{DatagramSocket, NodeKey};
 
 /// What a node takes from the outside instead of from the operating system.
 pub struct Environment {

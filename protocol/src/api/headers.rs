@@ -76,11 +76,16 @@ impl Headers {
     pub fn insert(&mut self, name: &str, value: &str) -> Result<(), HeaderError> {
         check(name, value)?;
         let mut text = String::with_capacity(self.encoded().len() + name.len() + value.len() + 2);
-        let name = name.to_ascii_lowercase();
-        let others = self.iter().filter(|(other, _)| *other != name);
+        let others = self.iter();
+        let others = others.filter(|(other, _)| !other.eq_ignore_ascii_case(name));
         let mut count = 0;
-        for (name, value) in others.chain([(name.as_str(), value)]) {
-            text.extend([name, ":", value, "\n"]);
+        for (name, value) in others.chain([(name, value)]) {
+            let start = text.len();
+            text.push_str(name);
+            text[start..].make_ascii_lowercase();
+            text.push(':');
+            text.push_str(value);
+            text.push('\n');
             count += 1;
         }
         check_size(count, text.len())?;
@@ -138,8 +143,9 @@ impl Headers {
         let text = str::from_utf8(bytes).ok()?;
         let mut names = [""; HEADERS_MAX];
         let mut count = 0;
-        for line in text.strip_suffix('\n')?.split('\n') {
-            let (name, value) = line.split_once(':')?;
+        let mut lines = HeadersIter(text);
+        while !lines.0.is_empty() {
+            let (name, value) = lines.next()?;
             check(name, value).ok()?;
             if name.bytes().any(|byte| byte.is_ascii_uppercase()) || names[..count].contains(&name)
             {
@@ -161,10 +167,18 @@ impl<'a> Iterator for HeadersIter<'a> {
     type Item = (&'a str, &'a str);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (line, rest) = self.0.split_once('\n')?;
+        let (name, rest) = split_at_byte(self.0, b':')?;
+        let (value, rest) = split_at_byte(rest, b'\n')?;
         self.0 = rest;
-        line.split_once(':')
+        Some((name, value))
     }
+}
+
+/// Like `split_once`, which takes longer to set up its search than a header takes to scan.
+#[inline]
+fn split_at_byte(text: &str, separator: u8) -> Option<(&str, &str)> {
+    let index = text.bytes().position(|byte| byte == separator)?;
+    Some((&text[..index], &text[index + 1..]))
 }
 
 impl<'a> IntoIterator for &'a Headers {
@@ -265,6 +279,9 @@ fn check(name: &str, value: &str) -> Result<(), HeaderError> {
     let shown = || name.chars().take(64).collect();
     if name.is_empty() || !name.bytes().all(is_token) {
         return Err(HeaderError::Name { name: shown() });
+    }
+    if value.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+        return Ok(());
     }
     match value.chars().find(|character| character.is_control()) {
         Some(character) => Err(HeaderError::Value {

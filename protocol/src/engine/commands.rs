@@ -170,6 +170,13 @@ impl Engine {
         }
     }
 
+    /// Tells the engine that the program waits for the acknowledgements of the messages that a flow has accepted, so that the members do not delay them.
+    pub fn request_acks(&mut self, now: Time, flow: FlowId) {
+        self.cx.links.now = now;
+        self.sender.request_acks(&mut self.cx, flow);
+        self.finish_step(now);
+    }
+
     /// Tells the engine that the program has stopped waiting to begin a large payload in a flow, so that no member is evicted for it.
     pub fn await_no_large(&mut self, flow: FlowId) {
         if let Some(flow) = self.sender.flows.get_mut(&flow) {

@@ -641,6 +641,14 @@ impl Engine {
             } => {
                 receiver.on_left_out(cx, now, from, flow, registration, upto)?;
             }
+            DataHead::AckRequest { flow, upto } => {
+                let key = FlowKey {
+                    origin: from.node,
+                    epoch: from.epoch,
+                    flow,
+                };
+                receiver.on_ack_request(cx, now, key, upto);
+            }
             DataHead::GivenUp { key, first, upto } => {
                 let last = upto.min(SEQ_MAX);
                 let first = first.min(last);
@@ -857,6 +865,7 @@ fn stream_of(head: &DataHead) -> Option<StreamName> {
         | DataHead::Closed(_)
         | DataHead::Changes { .. }
         | DataHead::Blank
+        | DataHead::AckRequest { .. }
         | DataHead::GivenUp { .. } => Some(StreamName::Data),
     }
 }

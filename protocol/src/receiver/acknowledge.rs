@@ -1,6 +1,7 @@
 //! Acknowledgements: a member acknowledges a message once the application has taken it and it has been forwarded.
 //!
 //! Acknowledgements are cumulative, and are delayed so that all that are due to one peer share a frame.
+//! An origin whose program awaits a receipt asks for them without that delay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -153,6 +154,11 @@ impl FlowIn {
         taken.min(relayed).max(self.marks.acked)
     }
 
+    /// Whether there is something to acknowledge for which the origin's program waits.
+    pub(super) fn has_awaited_ack(&self) -> bool {
+        self.marks.acked < self.marks.awaited && self.marks.acked < self.acknowledgeable()
+    }
+
     /// Returns the acknowledgement for the origin if it differs from the last one, and marks it as sent.
     pub(super) fn take_acknowledgement(&mut self) -> Option<FlowAck> {
         let upto = self.acknowledgeable();
@@ -285,6 +291,17 @@ impl Receiver {
         self.acks.schedule(now, key.origin);
     }
 
+    pub(crate) fn on_ack_request(&mut self, cx: &mut Context, now: Time, key: FlowKey, upto: u64) {
+        let Some(flow) = self.flows.get_mut(&key) else {
+            return;
+        };
+        flow.marks.awaited = flow.marks.awaited.max(upto);
+        if flow.has_awaited_ack() {
+            self.ack_later(now, key);
+            self.send_acks_to(cx, key.origin);
+        }
+    }
+
     fn due_flows_of(&self, origin: NodeId) -> impl Iterator<Item = FlowKey> + '_ {
         let first = FlowKey {
             origin,
@@ -391,7 +408,11 @@ impl Receiver {
     ) {
         if let Some(flow) = self.flows.get_mut(&key) {
             flow.on_forward_acked(upto);
+            let is_awaited = flow.has_awaited_ack();
             self.ack_later(now, key);
+            if is_awaited {
+                self.send_acks_to(cx, key.origin);
+            }
             self.report_finished(cx, key);
         }
     }

@@ -94,11 +94,12 @@ impl Receiver {
     ) {
         if let Some(flow) = self.flows.get_mut(&key) {
             flow.on_taken(upto, bytes);
-            let much = flow.unacked_bytes >= cx.window_bytes / WINDOW_PARTS;
+            let is_urgent =
+                flow.unacked_bytes >= cx.window_bytes / WINDOW_PARTS || flow.has_awaited_ack();
             let is_large = flow.large.is_some();
             let is_evicted = flow.evicted.is_some();
             self.ack_later(now, key);
-            if much {
+            if is_urgent {
                 self.send_acks_to(cx, key.origin);
             }
             if is_large {

@@ -1,5 +1,6 @@
 //! The send path: numbering batches, queueing them for the members, and reporting the outcome to the program.
 
+use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
 use crate::api::error::MulticastError;
@@ -221,6 +222,24 @@ impl Sender {
             members,
             with_set: false,
             cargo,
+        }
+    }
+
+    /// Asks the other members that have not acknowledged everything to do so without delay.
+    pub(crate) fn request_acks(&self, cx: &mut Context, id: FlowId) {
+        let Some(flow) = self.flows.get(&id) else {
+            return;
+        };
+        let upto = flow.next() - 1;
+        let head = DataHead::AckRequest { flow: id, upto };
+        for (holder, member) in flow.members.active() {
+            if holder.node != cx.me.id && member.acked < upto {
+                let to = Recipient {
+                    node: holder.node,
+                    epoch: holder.epoch,
+                };
+                cx.push(to, &head, Bytes::new(), Cargo::Plain);
+            }
         }
     }
 

@@ -267,6 +267,7 @@ impl Net {
             DataHead::Answers(answer) => format!("answers {answer:?}"),
             DataHead::Watch { .. } => "watch".to_owned(),
             DataHead::Barrier { .. } => "barrier".to_owned(),
+            DataHead::AckRequest { upto, .. } => format!("asks for acks up to {upto}"),
             DataHead::BarrierReached { .. } => "barrier reached".to_owned(),
             DataHead::Blank => "blank".to_owned(),
             DataHead::Resume {

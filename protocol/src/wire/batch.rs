@@ -5,6 +5,7 @@
 //! Each message is a varint `length << 1 | is_request`, then a varint call number if it is a request, then the payload.
 //! No call has the number 0: it marks a note from engine to engine, which is alone in its batch.
 //! Headers travel in the frame's head: those of each message, followed by an empty line, up to the last message that has any.
+//! Consecutive messages often have the same headers. These travel once, followed by a line `=` for each repetition, and share their memory.
 
 use std::sync::Arc;
 
@@ -72,7 +73,7 @@ impl Extras {
         (!keys.is_empty() || !headers.is_empty()).then(|| {
             Arc::new(Extras {
                 keys,
-                header_bytes: headers.iter().map(header_cost_bytes).sum(),
+                header_bytes: with_previous(&headers).map(|(previous, own)| header_cost_bytes(previous, own)).sum(),
                 headers: (!headers.is_empty()).then(|| headers.into()),
                 ..Extras::default()
             })
@@ -188,8 +189,16 @@ impl Batch {
         let Some(list) = self.headers() else {
             return String::new();
         };
-        let list = list.iter();
-        list.flat_map(|headers| [headers.encoded(), "\n"]).collect()
+        let mut text = String::new();
+        for (previous, own) in with_previous(list) {
+            if is_repeated(previous, own) {
+                text.push('=');
+            } else {
+                text.push_str(own.encoded());
+            }
+            text.push('\n');
+        }
+        text
     }
 
     /// Adds headers that came from a peer; `None` if they are malformed, or more than an origin puts into a batch.
@@ -206,13 +215,23 @@ impl Batch {
         if encoded.len() > ENCODED_HEADERS_MAX {
             return None;
         }
-        let mut list = Vec::new();
+        let mut list: Vec<Headers> = Vec::new();
         while !encoded.is_empty() {
+            if let Some(rest) = encoded.strip_prefix(b"=\n") {
+                list.push(list.last()?.clone());
+                encoded = rest;
+                continue;
+            }
             let end = match encoded[0] {
                 b'\n' => 0,
                 _ => encoded.windows(2).position(|pair| pair == b"\n\n")? + 1,
             };
-            list.push(Headers::decode(&encoded[..end])?);
+            let headers = Headers::decode(&encoded[..end])?;
+            // They would take more memory than they count for.
+            if is_repeated(list.last(), &headers) {
+                return None;
+            }
+            list.push(headers);
             encoded = &encoded[end + 1..];
         }
         let fits = list.len() <= self.count as usize;
@@ -490,9 +509,12 @@ impl BatchBuilder {
     pub fn set_headers(&mut self, headers: &Headers) {
         if !headers.is_empty() {
             let before = self.count as usize - 1;
-            self.header_bytes += before - self.headers.len() + header_cost_bytes(headers);
+            self.header_bytes += before - self.headers.len();
             self.headers.resize(before, Headers::new());
-            self.headers.push(headers.clone());
+            let previous = self.headers.last();
+            self.header_bytes += header_cost_bytes(previous, headers);
+            let shared = previous.filter(|previous| *previous == headers);
+            self.headers.push(shared.unwrap_or(headers).clone());
         }
     }
 
@@ -606,11 +628,23 @@ fn prefix(payload_bytes: usize, call: Option<CallId>) -> Bytes {
 }
 
 /// The memory that the headers of one message need in a batch.
-fn header_cost_bytes(headers: &Headers) -> usize {
-    match headers.encoded().len() {
-        0 => size_of::<Headers>(),
-        bytes => bytes + HEADERS_OVERHEAD_BYTES,
+#[inline]
+fn header_cost_bytes(previous: Option<&Headers>, own: &Headers) -> usize {
+    if own.is_empty() || is_repeated(previous, own) {
+        size_of::<Headers>()
+    } else {
+        own.encoded().len() + HEADERS_OVERHEAD_BYTES
     }
+}
+
+#[inline]
+fn is_repeated(previous: Option<&Headers>, own: &Headers) -> bool {
+    !own.is_empty() && previous == Some(own)
+}
+
+/// The headers of each message, with those of the message before it.
+fn with_previous(list: &[Headers]) -> impl Iterator<Item = (Option<&Headers>, &Headers)> {
+    std::iter::once(None).chain(list.iter().map(Some)).zip(list)
 }
 
 /// Decodes a note; `None` if it is malformed or followed by other bytes.

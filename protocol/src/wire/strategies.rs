@@ -256,6 +256,7 @@ pub(super) fn data_head() -> impl Strategy<Value = DataHead> {
         1 => (any::<(bool, bool)>(), number()).prop_map(|((is_named, is_evicted), ago_ms)| DataHead::PassedOver { role: is_named.then(role), ago_ms, is_evicted }),
         1 => number().prop_map(|id| DataHead::Barrier { id }),
         1 => number().prop_map(|id| DataHead::BarrierReached { id }),
+        1 => (key(), number()).prop_map(|(key, upto)| DataHead::AckRequest { flow: key.flow, upto }),
         1 => number().prop_map(|call| DataHead::Watch { call }),
         3 => packed().prop_map(DataHead::Packed),
         1 => (0u16..3).prop_map(|kept| DataHead::Trim { kept }),

@@ -228,6 +228,7 @@ impl Receipt {
     async fn acked_whole(&self) -> Result<Outcome, Unknown> {
         let settlement = &self.sequence.settlement;
         let k_safe = self.sequence.k_safe;
+        self.sequence.request_acks(self.seq);
         let settled = match settlement.wait(self.seq).await {
             // A message that was given up is settled too, so its stability has to be checked.
             WaitOutcome::Done if k_safe > 1 => settlement.wait_stable(self.seq, k_safe).await,

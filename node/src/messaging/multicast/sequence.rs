@@ -1,8 +1,9 @@
 //! [`Sequence`]: the multicasts of one flow, as their receipts know them.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use rolecast_protocol::{FlowId, SlowMembers};
+use rolecast_protocol::{FlowId, Seq, SlowMembers};
 
 use super::settlement::Settlement;
 use crate::error::ClosedReason;
@@ -18,6 +19,8 @@ pub(crate) struct Sequence {
     pub(crate) settlement: Settlement,
     /// Set when the driver opens the flow.
     pub(crate) flow: OnceLock<FlowId>,
+    /// The last message whose receipt the program has awaited.
+    awaited: AtomicU64,
     closed: OnceLock<ClosedReason>,
     pub(super) node: Weak<Shared>,
 }
@@ -35,6 +38,7 @@ impl Sequence {
             policy,
             settlement: Settlement::default(),
             flow: OnceLock::new(),
+            awaited: AtomicU64::new(0),
             closed: OnceLock::new(),
             node,
         }
@@ -47,6 +51,22 @@ impl Sequence {
             // On a closed node, the settlement reports that no more acknowledgements come.
             let _ = node.submit(Command::FollowAcknowledgements { sequence });
         }
+    }
+
+    /// Has the driver ask the holders not to delay the acknowledgement of this message.
+    pub(crate) fn request_acks(self: &Arc<Self>, seq: Seq) {
+        if !self.settlement.is_settled(seq)
+            && self.awaited.fetch_max(seq.0, Ordering::AcqRel) < seq.0
+            && let Some(node) = self.node.upgrade()
+        {
+            let sequence = Arc::clone(self);
+            // On a closed node, the settlement reports that no more acknowledgements come.
+            let _ = node.submit(Command::RequestAcks { sequence });
+        }
+    }
+
+    pub(crate) fn awaited(&self) -> Seq {
+        Seq(self.awaited.load(Ordering::Acquire))
     }
 
     /// Fails the receipts that wait for acknowledgements.

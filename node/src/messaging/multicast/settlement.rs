@@ -222,6 +222,10 @@ impl Settlement {
         self.wait_for(|| self.settlement_of(seq)).await
     }
 
+    pub(crate) fn is_settled(&self, seq: Seq) -> bool {
+        self.settled.load(Ordering::Acquire) >= seq.0
+    }
+
     fn settlement_of(&self, seq: Seq) -> Option<WaitOutcome> {
         let history = self.history.lock();
         if history.is_refused(seq) {

@@ -98,6 +98,8 @@ pub(crate) enum Command {
     },
     /// Track each holder's acknowledgements for this sequence.
     FollowAcknowledgements { sequence: Arc<Sequence> },
+    /// The program awaits a receipt of this sequence.
+    RequestAcks { sequence: Arc<Sequence> },
     /// A sender waits until this outbox may have one more large payload in flight.
     AwaitLarge { outbox: Arc<Outbox> },
     /// Report how far a transfer has come.
@@ -302,6 +304,7 @@ impl Driver {
             }
             Command::Sample { transfer, done } => drop(done.send(self.sample(transfer))),
             Command::FollowAcknowledgements { sequence } => self.flows.follow(sequence),
+            Command::RequestAcks { sequence } => self.flows.awaited.extend(sequence.flow.get()),
             Command::Seeds { addrs } => {
                 self.forget_dials();
                 let advertised = self.engine.identity().addr;

@@ -25,6 +25,8 @@ pub(super) struct Flows {
     writable: BTreeSet<FlowId>,
     /// Sequences for which the program follows each holder's acknowledgements.
     followed: Vec<Arc<Sequence>>,
+    /// Flows whose members may have to be asked for their acknowledgements in this turn.
+    pub(super) awaited: Vec<FlowId>,
     /// An empty queue for the next flow that has entries.
     spare: VecDeque<OutboxEntry>,
 }
@@ -36,6 +38,8 @@ struct Flow {
     entries: VecDeque<OutboxEntry>,
     /// The last message that the engine has taken.
     last: Seq,
+    /// The last message, by the outbox's numbers, whose acknowledgement the members were asked for.
+    asked: Seq,
     skipped: Skipped,
 }
 
@@ -57,6 +61,7 @@ impl Flows {
             sequence,
             entries: VecDeque::new(),
             last: Seq(0),
+            asked: Seq(0),
             skipped: Skipped::default(),
         };
         self.flows.insert(id, flow);
@@ -330,6 +335,23 @@ impl Driver {
         any
     }
 
+    /// Asks for the acknowledgements that receipts wait for; returns whether it did.
+    pub(super) fn request_acks(&mut self) -> bool {
+        let mut any = false;
+        for id in self.flows.awaited.drain(..) {
+            let Some(flow) = self.flows.flows.get_mut(&id) else {
+                continue;
+            };
+            let sent = flow.skipped.to_outbox_seq(flow.last);
+            if flow.asked < sent.min(flow.sequence.awaited()) {
+                flow.asked = sent;
+                self.engine.request_acks(self.now, id);
+                any = true;
+            }
+        }
+        any
+    }
+
     /// Hands over what was taken out of an outbox, until the engine has no room.
     fn send_entries(&mut self, id: FlowId) {
         while let Some(OutboxEntry { content, cost }) = self.flows.next_entry(id) {
@@ -383,6 +405,9 @@ impl Driver {
         match self.engine.multicast(self.now, id, batch.clone()) {
             Ok(accepted) => {
                 flow.taken(id, cost, &accepted, &self.engine);
+                if flow.sequence.awaited() > flow.asked {
+                    self.flows.awaited.push(id);
+                }
                 let sight = || flow.accepted(id, &accepted, &batch);
                 self.witnessed.saw(&self.engine, sight);
                 let role = Some(&flow.outbox.role.name);
