@@ -102,6 +102,8 @@ impl Settings {
         config
             .initial_mtu(known.unwrap_or(initial))
             .mtu_discovery_config(Some(mtu_discovery))
+            // No two streams have the same priority, and taking turns costs time for each packet.
+            .send_fairness(false)
             .max_concurrent_uni_streams(VarInt::from_u32(STREAMS))
             .max_concurrent_bidi_streams(VarInt::from_u32(0))
             .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
@@ -216,11 +218,11 @@ fn largest_accepted(mut bytes: usize, set: impl Fn(usize) -> io::Result<()>) -> 
     }
 }
 
-/// The largest packet, in bytes of UDP payload: ten of them fill what one GSO send takes (65,507 bytes), and QUIC sends at most ten at once.
+/// The largest packet, in bytes of UDP payload: a jumbo frame of 9,000 bytes, without the headers of IPv6 and UDP.
 ///
-/// Loopback carries it from the start; jumbo frames and, after discovery, whatever a network carries go up to it.
+/// Loopback carries it from the start, and elsewhere discovery goes up to it.
 /// It is below the 9,216 bytes that macOS allows a datagram by default.
-pub(crate) const PACKET_BYTES_MAX: u16 = 6500;
+pub(crate) const PACKET_BYTES_MAX: u16 = 8952;
 /// The largest packet that every network carries (RFC 9000, section 14).
 pub(crate) const PACKET_BYTES_SAFE: u16 = 1200;
 /// One QUIC stream for each [`StreamKind`](crate::StreamKind).

@@ -135,7 +135,7 @@ def measure_fanout(group: Group, case: str, fanout: Fanout) -> Figure:
 
 def measure_receipts(_: Trial, group: Group, case: str) -> Figure:
     group.start("subscribe", names=1)
-    result = run_sender(group.start("receipts", size=64, tasks=1))
+    result = run_sender(group.start("receipts", tasks=1))
     group.close()
     return Figure(case, "messages_per_s", per_second(result))
 

@@ -105,8 +105,8 @@ async fn datagrams_arrive() {
 #[tokio::test]
 async fn loopback_has_large_packets_from_the_start() {
     let (_a, to_b, _b, to_a) = linked().await;
-    assert_eq!(to_b.stats().mtu, 6500);
-    assert_eq!(to_a.stats().mtu, 6500);
+    assert_eq!(to_b.stats().mtu, 8952);
+    assert_eq!(to_a.stats().mtu, 8952);
 }
 
 /// Waits until every dial of these nodes has become a link, lost to another connection, or failed.

@@ -7,26 +7,35 @@ use tokio::task::JoinSet;
 
 use crate::{Args, Result, System, go, now_ns, report};
 
-pub(crate) async fn request(system: impl System, args: &Args) -> Result {
-    let size = args.number("size") as usize;
-    let request = move |_| {
-        let system = system.clone();
-        async move {
-            if system.request(Bytes::from(vec![7; size])).await? != size {
-                return Err("the reply is not the request".into());
-            }
-            Ok(())
-        }
-    };
-    repeat(args, request).await
+/// Something that a task does again and again.
+pub trait Operation: Clone + Send + Sync + 'static {
+    /// Does it once, in the task with this number.
+    fn run(&self, task: u64) -> impl Future<Output = Result> + Send;
 }
 
-/// Repeats an operation in each of `tasks` tasks, and reports the times. The operation gets the number of its task.
-pub async fn repeat<F>(args: &Args, operation: impl Fn(u64) -> F + Clone + Send + 'static) -> Result
-where
-    F: Future<Output = Result> + Send,
-{
-    while operation(0).await.is_err() {
+#[derive(Clone)]
+struct Echo<S> {
+    system: S,
+    size: usize,
+}
+
+impl<S: System> Operation for Echo<S> {
+    async fn run(&self, _: u64) -> Result {
+        if self.system.request(Bytes::from(vec![7; self.size])).await? != self.size {
+            return Err("the reply is not the request".into());
+        }
+        Ok(())
+    }
+}
+
+pub(crate) async fn request(system: impl System, args: &Args) -> Result {
+    let size = args.number("size") as usize;
+    repeat(args, Echo { system, size }).await
+}
+
+/// Repeats an operation in each of `tasks` tasks, and reports the times.
+pub async fn repeat(args: &Args, operation: impl Operation) -> Result {
+    while operation.run(0).await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     println!("ready");
@@ -40,7 +49,7 @@ where
             let mut times_ns = Vec::new();
             let mut now = Instant::now();
             while now < until {
-                operation(task).await?;
+                operation.run(task).await?;
                 let began = std::mem::replace(&mut now, Instant::now());
                 times_ns.push((now - began).as_nanos() as u64);
             }

@@ -3,8 +3,8 @@
 //! Until it is told to begin, the publisher sends greetings, so a subscriber that has one is known to it.
 //! Its last message says how many it has sent, and each subscriber waits for that many.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -81,33 +81,37 @@ pub(crate) async fn subscribe(system: impl System, args: &Args) -> Result {
     };
     let is_in_order = args.number("names") == 1 && args.number("tasks") == 1;
     let received = Arc::new(AtomicU64::new(0));
+    let times_ns = Arc::new(Mutex::new(Vec::new()));
     let (others, mut other) = unbounded_channel();
     for name in names.iter() {
         let received = Arc::clone(&received);
+        let times_ns = Arc::clone(&times_ns);
         let others = others.clone();
         let on_message = move |payload: &[u8]| match head_of(payload) {
             (DATA, number) => {
                 let expected = received.fetch_add(1, Ordering::Relaxed);
                 assert!(!is_in_order || number == expected, "a message is lost");
             }
-            (TIMED, sent_ns) => drop(others.send((TIMED, now_ns().saturating_sub(sent_ns)))),
+            (TIMED, sent_ns) => {
+                let time_ns = now_ns().saturating_sub(sent_ns);
+                times_ns.lock().expect("no task panics").push(time_ns);
+                received.fetch_add(1, Ordering::Relaxed);
+            }
             head => drop(others.send(head)),
         };
         system.subscribe(name, on_message).await?;
     }
     other.recv().await;
     println!("ready");
-    let mut times_ns = Vec::new();
     let count = loop {
-        match other.recv().await {
-            Some((TIMED, time_ns)) => times_ns.push(time_ns),
-            Some((END, count)) => break count,
-            _ => {}
+        if let Some((END, count)) = other.recv().await {
+            break count;
         }
     };
-    while received.load(Ordering::Relaxed) + (times_ns.len() as u64) < count {
+    while received.load(Ordering::Relaxed) < count {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+    let times_ns = times_ns.lock().expect("no task panics").clone();
     report(count, 0, times_ns);
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Rolecast's side of the scenario `pubsub`. It also builds against release 0.1.5.
 
 use bytes::Bytes;
-use library_load::{Args, Result, System, repeat, run};
+use library_load::{Args, Operation, Result, System, repeat, run};
 use rolecast::{Channel, MeshSecret, Node};
 
 #[derive(Clone)]
@@ -29,31 +29,37 @@ async fn main() -> Result {
         has_headers: args.number("headers") == 1,
         node,
     };
-    let node = system.node.clone();
     match args.part.as_str() {
-        "receipts" => {
-            let channel = node.channel("bench/0");
-            let size = args.number("size") as usize;
-            repeat(&args, move |_| await_receipt(channel.clone(), size)).await?;
-        }
-        "lock" => repeat(&args, move |task| take_lock(node.clone(), task)).await?,
+        "receipts" => repeat(&args, AwaitReceipt(system.node.channel("bench/0"))).await?,
+        "lock" => repeat(&args, TakeLock(system.node.clone())).await?,
         _ => return run(system, args).await,
     }
     std::future::pending().await
 }
 
-async fn await_receipt(channel: Channel, size: usize) -> Result {
-    let receipt = channel.multicast(vec![1; size]).await?;
-    if !receipt.acked().await?.is_complete() {
-        return Err("a holder has not acknowledged".into());
+#[derive(Clone)]
+struct AwaitReceipt(Channel);
+
+impl Operation for AwaitReceipt {
+    async fn run(&self, _: u64) -> Result {
+        let receipt = self.0.multicast(vec![1; 64]).await?;
+        if !receipt.acked().await?.is_complete() {
+            return Err("a holder has not acknowledged".into());
+        }
+        Ok(())
     }
-    Ok(())
 }
 
-async fn take_lock(node: Node, task: u64) -> Result {
-    let guard = node.lock(format!("lock:{task}")).await?;
-    let _ = guard.release().await;
-    Ok(())
+#[derive(Clone)]
+struct TakeLock(Node);
+
+impl Operation for TakeLock {
+    async fn run(&self, task: u64) -> Result {
+        let guard = self.0.lock(format!("lock:{task}")).await?;
+        // In release 0.1.5 this returns nothing.
+        let _ = guard.release().await;
+        Ok(())
+    }
 }
 
 impl System for Rolecast {

@@ -60,7 +60,8 @@ impl System for Zenoh {
     }
 
     async fn request(&self, payload: Bytes) -> Result<usize> {
-        let replies = self.0.get("echo").payload(payload).await?;
+        let query = self.0.get("echo").payload(payload);
+        let replies = query.congestion_control(CongestionControl::Block).await?;
         let reply = replies.recv_async().await?;
         Ok(reply.into_result()?.payload().len())
     }
