@@ -10,8 +10,8 @@ use bytes::Bytes;
 use rolecast_membership::{May, NodeId, Right, RoleName, Time};
 use rolecast_protocol::EXPRESS_PAYLOAD_MAX;
 use rolecast_quorum::{
-    Action, DurableState, Elector, ElectorConfig, LISTEN_FOR, Output, PeerMessage, Query, QueryId,
-    QueryReply, Request, SEATS_MAX, Status,
+    Action, ClaimChange, DurableState, Elector, ElectorConfig, LISTEN_FOR, Output, PeerMessage,
+    Query, QueryId, QueryReply, Request, SEATS_MAX, Status,
 };
 use tokio::sync::oneshot;
 use tokio::time::{sleep, sleep_until, timeout};
@@ -570,8 +570,12 @@ fn missing_right<'a>(may: &May, query: &'a Query) -> Option<(Right, &'a str)> {
     };
     match query {
         Query::Execute { action, .. } => match action {
-            Action::Claim(role) | Action::Release(role) => hold(role),
-            Action::Adopt(..) => (!may.is_all()).then_some((Right::Hold, "another node's lock")),
+            Action::Change(changes) => changes.iter().find_map(|change| match change {
+                ClaimChange::Claim(role) | ClaimChange::Release(role) => hold(role),
+                ClaimChange::Adopt(..) => {
+                    (!may.is_all()).then_some((Right::Hold, "another node's lock"))
+                }
+            }),
             Action::Append { channel, .. } => append(channel),
             Action::Withdraw => None,
         },

@@ -14,7 +14,7 @@ use rolecast_protocol::{
     Batch, CallKind, CallOptions, Config, Dissemination, Engine, Input, LinkId, Output, Pick,
     SlowMembers, StreamKind, Target,
 };
-use rolecast_quorum::{Action, Client, LeaseLength, Query, QueryReply, Request};
+use rolecast_quorum::{Action, ClaimChange, Client, LeaseLength, Query, QueryReply, Request};
 use rolecast_test_support::{until, within};
 use rolecast_transport::{self as transport, Link, NodeKey, Transport, TransportEvent, Trust};
 use tokio::time::{Instant, timeout};
@@ -570,7 +570,7 @@ async fn the_electors_and_the_keepers_hold_a_guest_to_its_rights_and_its_own_nam
                 node: node.id(),
             },
             number: 1,
-            action: Action::Claim(role(name)),
+            action: Action::Change(vec![ClaimChange::Claim(role(name))]),
         };
         let append = |name| {
             let mut batch = rolecast_quorum::BatchBuilder::default();

@@ -16,7 +16,7 @@ use crate::listeners::{LISTEN_FOR, Listen, ListenerId, Slot, Updates};
 use crate::picker::{ElectorPicker, OutgoingQuery, PendingQuery, pause_after};
 use crate::query::{Query, QueryReply};
 use crate::renewals::Renewals;
-use crate::state::{Action, ActionResult, Client, FormerOwner, Grant};
+use crate::state::{Action, ActionResult, CHANGES_MAX, ClaimChange, Client, FormerOwner, Grant};
 use crate::timing::Timing;
 
 /// How long past its deadline the reply to a [`Listen`] is awaited.
@@ -98,6 +98,8 @@ struct InFlight {
 }
 
 /// The client that holds one lease for a process, and sends its actions one at a time.
+///
+/// The claims and releases that come while an action is in flight form the next one.
 #[derive(Debug)]
 pub struct Claimant {
     node: NodeId,
@@ -116,7 +118,7 @@ pub struct Claimant {
     /// No role is released before this, so that the program has stopped using those that it lost.
     release_at: Time,
     /// Claims and releases, which take priority over appends.
-    claim_tasks: VecDeque<Task>,
+    changes: VecDeque<ClaimChange>,
     append_tasks: VecDeque<Task>,
     in_flight: Option<InFlight>,
     last_number: u64,
@@ -150,7 +152,7 @@ impl Claimant {
             client: None,
             lease_until: Time::ZERO,
             claims: BTreeMap::new(),
-            claim_tasks: VecDeque::new(),
+            changes: VecDeque::new(),
             append_tasks: VecDeque::new(),
             in_flight: None,
             last_number: 0,
@@ -186,7 +188,7 @@ impl Claimant {
 
     /// Claims a role.
     pub fn claim(&mut self, now: Time, role: RoleName) {
-        self.begin_claim(now, role.clone(), Action::Claim(role), Time::ZERO);
+        self.begin_claim(now, role.clone(), ClaimChange::Claim(role), Time::ZERO);
     }
 
     /// Takes a role over from an owner that has served the same program, which has stopped renewing its lease there.
@@ -194,14 +196,20 @@ impl Claimant {
     /// If that ownership has ended, this is an ordinary claim, whose grant has another fence.
     pub fn adopt(&mut self, now: Time, role: RoleName, from: FormerOwner) {
         let inherited_until = now + self.lease.expiry();
-        let action = Action::Adopt(role.clone(), from);
-        self.begin_claim(now, role, action, inherited_until);
+        let change = ClaimChange::Adopt(role.clone(), from);
+        self.begin_claim(now, role, change, inherited_until);
     }
 
-    fn begin_claim(&mut self, now: Time, role: RoleName, action: Action, inherited_until: Time) {
+    fn begin_claim(
+        &mut self,
+        now: Time,
+        role: RoleName,
+        change: ClaimChange,
+        inherited_until: Time,
+    ) {
         if !self.claims.contains_key(&role) {
             self.wake(now);
-            self.enqueue(action);
+            self.changes.push_back(change);
             let claim = ClaimState {
                 inherited_until,
                 ..ClaimState::default()
@@ -217,18 +225,18 @@ impl Claimant {
             self.owned -= usize::from(claim.owned.is_some());
             self.wake(now);
             let unsent = self
-                .claim_tasks
+                .changes
                 .iter()
-                .rposition(|task| task.action.claimed_role() == Some(role));
+                .rposition(|change| change.claimed_role() == Some(role));
             if let Some(index) = unsent {
                 // The claim was never sent, so there is nothing to release.
-                self.claim_tasks.remove(index);
+                self.changes.remove(index);
             } else {
                 // The adoption may have succeeded, although the program has not heard of that.
                 if claim.owned.is_none() {
                     self.release_at = self.release_at.max(claim.inherited_until);
                 }
-                self.enqueue(Action::Release(role.clone()));
+                self.changes.push_back(ClaimChange::Release(role.clone()));
             }
             self.handle_timeout(now);
         }
@@ -270,7 +278,7 @@ impl Claimant {
 
     /// Whether all the client's actions have been executed.
     pub fn is_done(&self) -> bool {
-        self.claim_tasks.is_empty() && self.append_tasks.is_empty() && self.in_flight.is_none()
+        self.changes.is_empty() && self.append_tasks.is_empty() && self.in_flight.is_none()
     }
 
     /// The fence of a role, if this process owns it at `now`.
@@ -378,11 +386,22 @@ impl Claimant {
     }
 
     fn next_action_at(&self) -> Time {
-        if self.in_flight.is_none() && !self.claim_tasks.is_empty() {
+        if self.in_flight.is_none() && !self.changes.is_empty() {
             self.action_at.max(self.release_at)
         } else {
             self.action_at
         }
+    }
+
+    fn next_task(&mut self) -> Option<Task> {
+        if self.changes.is_empty() {
+            return self.append_tasks.pop_front();
+        }
+        let count = self.changes.len().min(CHANGES_MAX);
+        Some(Task {
+            action: Action::Change(self.changes.drain(..count).collect()),
+            batch_id: None,
+        })
     }
 
     /// Sends the next action, or resends the one in flight.
@@ -391,15 +410,15 @@ impl Claimant {
             return;
         };
         if self.in_flight.is_none() {
-            let next = self.claim_tasks.pop_front();
-            let Some(task) = next.or_else(|| self.append_tasks.pop_front()) else {
+            let Some(task) = self.next_task() else {
                 return;
             };
             self.last_number += 1;
-            if let Some(role) = task.action.claimed_role()
-                && let Some(claim) = self.claims.get_mut(role)
-            {
-                claim.number = Some(self.last_number);
+            let changes = task.action.changes().iter();
+            for role in changes.filter_map(ClaimChange::claimed_role) {
+                if let Some(claim) = self.claims.get_mut(role) {
+                    claim.number = Some(self.last_number);
+                }
             }
             self.in_flight = Some(InFlight {
                 number: self.last_number,
@@ -584,7 +603,7 @@ impl Claimant {
                 in_flight.task.action = Action::Withdraw;
                 in_flight.pending = None;
             }
-            _ => self.on_executed(now, ActionResult::Released),
+            _ => self.on_executed(now, ActionResult::Withdrawn),
         }
     }
 
@@ -592,26 +611,38 @@ impl Claimant {
         let Some(InFlight { task, .. }) = self.in_flight.take() else {
             return;
         };
-        match (task.action, task.batch_id) {
-            (Action::Claim(role) | Action::Adopt(role, _), _) if result == ActionResult::Full => {
-                let refused = self.claims.remove_entry(&role);
-                self.owned -= (refused.iter().filter(|(_, claim)| claim.owned.is_some())).count();
-                self.events
-                    .extend(refused.map(|(role, _)| ClientEvent::Refused(role)));
+        if let Some(batch_id) = task.batch_id {
+            let outcome = match result {
+                ActionResult::Appended { first } => AppendOutcome::At(first),
+                ActionResult::Withdrawn => AppendOutcome::Deferred,
+                _ => AppendOutcome::Refused,
+            };
+            (self.events).push_back(ClientEvent::Appended(batch_id, outcome));
+        } else if let ActionResult::Changed { refused } = result {
+            self.on_changed(now, &task.action, refused);
+        }
+    }
+
+    fn on_changed(&mut self, now: Time, action: &Action, refused: u64) {
+        let mut has_claimed = false;
+        for (bit, change) in action.changes().iter().enumerate() {
+            let Some(role) = change.claimed_role() else {
+                continue;
+            };
+            if refused >> bit & 1 == 0 {
+                has_claimed = true;
+            } else if let Some(claim) = self.claims.remove(role) {
+                self.owned -= usize::from(claim.owned.is_some());
+                self.events.push_back(ClientEvent::Refused(role.clone()));
             }
-            // The reply to the renewal names the owners of the claimed roles.
-            (Action::Claim(_), _) if self.claim_tasks.is_empty() => self.renewals.send_by(now),
-            (Action::Adopt(..), _) => self.renewals.send_by(now),
-            (_, Some(batch_id)) => {
-                let outcome = match result {
-                    ActionResult::Appended { first } => AppendOutcome::At(first),
-                    ActionResult::Released => AppendOutcome::Deferred,
-                    _ => AppendOutcome::Refused,
-                };
-                self.events
-                    .push_back(ClientEvent::Appended(batch_id, outcome));
-            }
-            _ => {}
+        }
+        // The reply to the renewal names the owners of the claimed roles.
+        let is_last = !self
+            .changes
+            .iter()
+            .any(|next| next.claimed_role().is_some());
+        if has_claimed && is_last || action.adopts() {
+            self.renewals.send_by(now);
         }
     }
 
@@ -627,8 +658,8 @@ impl Claimant {
         self.release_at = self.release_at.max(self.lease_until + STOPS_WITHIN);
         for role in lost {
             self.release_at = self.release_at.max(self.claims[&role].inherited_until);
-            self.enqueue(Action::Release(role.clone()));
-            self.enqueue(Action::Claim(role.clone()));
+            self.changes.push_back(ClaimChange::Release(role.clone()));
+            self.changes.push_back(ClaimChange::Claim(role.clone()));
             self.claims.insert(role, ClaimState::default());
         }
     }
@@ -700,7 +731,7 @@ impl Claimant {
         self.renewals.start_over(Time::ZERO);
         self.action_at = Time::ZERO;
         self.listening = None;
-        self.claim_tasks.clear();
+        self.changes.clear();
         self.last_number = 0;
         if let Some(in_flight) = self.in_flight.take()
             && let Some(batch_id) = in_flight.task.batch_id
@@ -710,16 +741,9 @@ impl Claimant {
         }
         let roles: Vec<RoleName> = self.claims.keys().cloned().collect();
         for role in roles {
-            self.enqueue(Action::Claim(role.clone()));
+            self.changes.push_back(ClaimChange::Claim(role.clone()));
             self.claims.insert(role, ClaimState::default());
         }
-    }
-
-    fn enqueue(&mut self, action: Action) {
-        self.claim_tasks.push_back(Task {
-            action,
-            batch_id: None,
-        });
     }
 
     /// Switches to the leader, or to the next elector.

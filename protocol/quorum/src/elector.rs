@@ -29,7 +29,7 @@ use crate::query::{Limit, OwnerEntry, Query, QueryReply, Request};
 use crate::replica::Replica;
 use crate::seat::{Directory, Envelope, Rival, Seat};
 use crate::state::{
-    Action, ActionResult, CLIENTS_MAX, Client, Command, Effect, Grant, Ordered, State,
+    Action, ActionResult, CHANGES_MAX, CLIENTS_MAX, Client, Command, Effect, Grant, Ordered, State,
     number_of_position,
 };
 use crate::timing::Timing;
@@ -338,7 +338,7 @@ impl Elector {
                 action,
             } => {
                 // The program may rely on the former owner's lease, so the adopter's must not end before that.
-                if matches!(action, Action::Adopt { .. }) && !self.leases.renew(now, client) {
+                if action.adopts() && !self.leases.renew(now, client) {
                     return self.reply(id, QueryReply::Executed(ActionResult::Unknown));
                 }
                 let command = Command::Execute {
@@ -712,6 +712,7 @@ impl Elector {
                 action: Action::Append { batch, .. },
                 ..
             } => batch.is_within_limits() && batch.is_valid(),
+            Query::Execute { action, .. } => action.changes().len() <= CHANGES_MAX,
             _ => true,
         };
         is_acceptable && waiting < QUERIES_MAX
@@ -794,6 +795,9 @@ impl Elector {
                 action: Action::Append { batch, .. },
                 ..
             } => QUERY_BYTES + batch.len_bytes(),
+            Query::Execute { action, .. } if action.changes().len() > 1 => {
+                QUERY_BYTES + action.len_bytes()
+            }
             Query::Listen(listen) => QUERY_BYTES + 64 * listen.names().count(),
             Query::Room(channels) => QUERY_BYTES + 64 * channels.len(),
             _ => QUERY_BYTES,

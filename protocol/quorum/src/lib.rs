@@ -81,7 +81,8 @@ pub use replica::{LogIndex, LogSuffix, Message, Replica, Terms, VoterLog};
 pub use reports::{Reading, Report, Stake};
 pub use seat::{Directory, Envelope, Precedence, Rival, Seat};
 pub use state::{
-    Action, ActionResult, Client, Command, Counts, Effect, FormerOwner, Grant, Ordered, State,
+    Action, ActionResult, CHANGES_MAX, ClaimChange, Client, Command, Counts, Effect, FormerOwner,
+    Grant, Ordered, State,
 };
 pub use timing::Timing;
 pub use usage::{GenerationUsage, Predecessor, Usage, UsedChannels};

@@ -17,6 +17,8 @@ use crate::usage::GenerationUsage;
 
 /// The most clients at one time.
 pub(crate) const CLIENTS_MAX: usize = 16_384;
+/// The most changes in one action, each of which has a bit in the result.
+pub const CHANGES_MAX: usize = u64::BITS as usize;
 /// The most ordered channels whose positions are remembered.
 pub(crate) const CHANNELS_MAX: usize = 16_384;
 /// A fence that a process reports is ignored if it is this far above the generation's: a hundred years of milliseconds.
@@ -92,10 +94,8 @@ pub enum Command {
 /// An action of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Hash)]
 pub enum Action {
-    /// Claims a role, and queues behind its owner if it has one.
-    Claim(RoleName),
-    /// Releases a role, or withdraws the claim.
-    Release(RoleName),
+    /// Makes up to [`CHANGES_MAX`] changes of the client's claims, in order.
+    Change(Vec<ClaimChange>),
     /// Appends messages to the total order of a channel.
     Append {
         /// The channel.
@@ -103,13 +103,22 @@ pub enum Action {
         /// The messages.
         batch: Batch,
     },
-    /// Takes a role over from its owner, with its fence. If that ownership has ended, it claims the role.
-    Adopt(RoleName, FormerOwner),
     /// Does nothing. It takes the number of an append, so either the result is that of the append, or the append is never executed.
     Withdraw,
 }
 
-/// The ownership that a client [adopts](Action::Adopt).
+/// A change of a client's claim to one role.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Hash)]
+pub enum ClaimChange {
+    /// Claims a role, and queues behind its owner if it has one.
+    Claim(RoleName),
+    /// Releases a role, or withdraws the claim.
+    Release(RoleName),
+    /// Takes a role over from its owner, with its fence. If that ownership has ended, it claims the role.
+    Adopt(RoleName, FormerOwner),
+}
+
+/// The ownership that a client [adopts](ClaimChange::Adopt).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Hash)]
 pub struct FormerOwner {
     /// The owner.
@@ -119,28 +128,61 @@ pub struct FormerOwner {
 }
 
 impl Action {
-    /// The role, if the action claims one.
-    pub(crate) fn claimed_role(&self) -> Option<&RoleName> {
+    /// The changes of claims that the action makes.
+    pub(crate) fn changes(&self) -> &[ClaimChange] {
         match self {
-            Action::Claim(role) | Action::Adopt(role, _) => Some(role),
-            Action::Release(_) | Action::Append { .. } | Action::Withdraw => None,
+            Action::Change(changes) => changes,
+            Action::Append { .. } | Action::Withdraw => &[],
         }
+    }
+
+    pub(crate) fn adopts(&self) -> bool {
+        let mut changes = self.changes().iter();
+        changes.any(|change| matches!(change, ClaimChange::Adopt(..)))
+    }
+
+    /// About what the action's names and messages take in memory.
+    pub(crate) fn len_bytes(&self) -> usize {
+        match self {
+            Action::Change(changes) => {
+                let names = changes.iter().map(|change| change.role().as_str());
+                names.map(|name| 64 + name.len()).sum()
+            }
+            Action::Append { batch, .. } => batch.len_bytes(),
+            Action::Withdraw => 0,
+        }
+    }
+}
+
+impl ClaimChange {
+    fn role(&self) -> &RoleName {
+        let (ClaimChange::Claim(role) | ClaimChange::Release(role) | ClaimChange::Adopt(role, _)) =
+            self;
+        role
+    }
+
+    /// The role, if the change claims one.
+    pub(crate) fn claimed_role(&self) -> Option<&RoleName> {
+        (!matches!(self, ClaimChange::Release(_))).then(|| self.role())
     }
 }
 
 /// The result of an action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Hash)]
 pub enum ActionResult {
-    /// The claim waits or has been granted.
-    Claimed,
-    /// The client neither owns the role nor waits for it, or has withdrawn its append.
-    Released,
+    /// The changes are made, and each claim waits or has been granted, unless it is refused.
+    Changed {
+        /// Bit `n` is set if change `n` is a claim for which there is no room.
+        refused: u64,
+    },
+    /// The client has withdrawn its append.
+    Withdrawn,
     /// The messages have their positions.
     Appended {
         /// The position of the first message; the others follow without a gap.
         first: u64,
     },
-    /// There are too many claims or channels.
+    /// There are too many channels.
     Full,
     /// The client has expired, or was never registered.
     Unknown,
@@ -306,10 +348,7 @@ impl StateMachine for State {
 
     fn bytes(command: &Command) -> usize {
         match command {
-            Command::Execute {
-                action: Action::Append { batch, .. },
-                ..
-            } => 64 + batch.len_bytes(),
+            Command::Execute { action, .. } => 64 + action.len_bytes(),
             Command::RaisePositions(positions) | Command::Forget(positions) => positions
                 .iter()
                 .map(|(channel, _)| 64 + channel.as_str().len())
@@ -485,7 +524,7 @@ impl State {
         };
         let last = LastAction {
             number: 0,
-            result: ActionResult::Released,
+            result: ActionResult::Withdrawn,
         };
         self.clients.insert(client, last);
         Some(client)
@@ -501,40 +540,51 @@ impl State {
             // Only the last action is repeated; the client already has the answers to earlier ones.
             return Effect::of(reply(last.result).filter(|_| number == last.number));
         }
-        let (result, grant, ordered) = match action {
-            Action::Adopt(role, from) if self.owners.may_adopt(client, role, *from) => {
-                self.owners.adopt(client, number, role);
-                (ActionResult::Claimed, None, None)
+        let mut grants = Vec::new();
+        let (result, ordered) = match action {
+            Action::Change(changes) => {
+                let mut refused = 0;
+                for (bit, change) in (0..u64::BITS).zip(changes) {
+                    let (has_room, grant) = self.change(client, number, change);
+                    refused |= u64::from(!has_room) << bit;
+                    grants.extend(grant);
+                }
+                (ActionResult::Changed { refused }, None)
             }
-            Action::Claim(role) | Action::Adopt(role, _) => {
-                let (has_room, grant) = self.owners.claim(client, number, role);
-                let result = if has_room {
-                    ActionResult::Claimed
-                } else {
-                    ActionResult::Full
-                };
-                (result, grant, None)
-            }
-            Action::Release(role) => (
-                ActionResult::Released,
-                self.owners.release(client, role),
-                None,
-            ),
-            Action::Withdraw => (ActionResult::Released, None, None),
+            Action::Withdraw => (ActionResult::Withdrawn, None),
             Action::Append { channel, batch } => {
                 let ordered = self.order(client, channel, batch);
                 let first = ordered.as_ref().map(|ordered| ordered.first);
                 let result =
                     first.map_or(ActionResult::Full, |first| ActionResult::Appended { first });
-                (result, None, ordered)
+                (result, ordered)
             }
         };
         self.clients.insert(client, LastAction { number, result });
         Effect {
             reply: reply(result),
-            grants: Vec::from_iter(grant),
+            grants,
             ordered,
             registered: None,
+        }
+    }
+
+    /// Returns whether there was room for a claim, and the grant that follows from the change.
+    fn change(
+        &mut self,
+        client: Client,
+        number: u64,
+        change: &ClaimChange,
+    ) -> (bool, Option<Grant>) {
+        match change {
+            ClaimChange::Adopt(role, from) if self.owners.may_adopt(client, role, *from) => {
+                self.owners.adopt(client, number, role);
+                (true, None)
+            }
+            ClaimChange::Claim(role) | ClaimChange::Adopt(role, _) => {
+                self.owners.claim(client, number, role)
+            }
+            ClaimChange::Release(role) => (true, self.owners.release(client, role)),
         }
     }
 
@@ -661,20 +711,50 @@ mod tests {
             number,
             action,
         };
-        let claim = || Action::Claim(name("db"));
+        let claim = || Action::Change(vec![ClaimChange::Claim(name("db"))]);
         let early = state.apply(&act(first, 1, claim()));
         assert_eq!(early.grants, [], "former owners may have their leases yet");
         state.apply(&act(second, 1, claim()));
         let opened = state.apply(&Command::Open).grants;
         assert_eq!((opened[0].client, opened[0].fence), (first, 8));
 
-        let released = state.apply(&act(first, 2, Action::Release(name("db"))));
+        let released = state.apply(&act(
+            first,
+            2,
+            Action::Change(vec![ClaimChange::Release(name("db"))]),
+        ));
         assert_eq!(released.grants[0].client, second);
         assert_eq!(released.grants[0].fence, 9);
         state.apply(&Command::Expire(second));
         assert_eq!(state.owner(&name("db")), None);
         let late = state.apply(&act(second, 2, claim()));
         assert_eq!(late.reply, Some((second, 2, ActionResult::Unknown)));
+    }
+
+    #[test]
+    fn changes_are_made_in_order_and_only_the_claims_without_room_are_refused() {
+        let (mut state, client) = with_client();
+        state.apply(&Command::Open);
+        let mut number = 0;
+        let mut change = |changes| {
+            number += 1;
+            let action = Action::Change(changes);
+            state.apply(&Command::Execute {
+                client,
+                number,
+                action,
+            })
+        };
+        let claim = |role: &str| ClaimChange::Claim(name(role));
+        let all = Vec::from_iter((0..owners::CLAIMS_MAX).map(|role| claim(&role.to_string())));
+        for changes in all.chunks(CHANGES_MAX) {
+            assert_eq!(change(changes.to_vec()).grants.len(), changes.len());
+        }
+        let release = ClaimChange::Release(name("7"));
+        let effect = change(vec![claim("a"), release, claim("b"), claim("c")]);
+        let (_, _, result) = effect.reply.expect("it is answered");
+        assert_eq!(result, ActionResult::Changed { refused: 0b1001 });
+        assert!(matches!(&effect.grants[..], [grant] if grant.role == name("b")));
     }
 
     #[test]
@@ -703,14 +783,40 @@ mod tests {
             let owner = state.owner(&db).expect("the role has an owner");
             (owner.client, owner.fence)
         };
-        let adopt = |client, claim| Action::Adopt(name("db"), FormerOwner { client, claim });
-        assert_eq!(act(first, 1, Action::Claim(name("db"))), (first, 8));
+        let adopt = |client, claim| {
+            Action::Change(vec![ClaimChange::Adopt(
+                name("db"),
+                FormerOwner { client, claim },
+            )])
+        };
+        assert_eq!(
+            act(
+                first,
+                1,
+                Action::Change(vec![ClaimChange::Claim(name("db"))])
+            ),
+            (first, 8)
+        );
         assert_eq!(act(hasty, 1, adopt(first, 1)), (first, 8));
         assert_eq!(act(second, 1, adopt(first, 1)), (second, 8));
-        assert_eq!(act(first, 2, Action::Release(name("db"))), (second, 8));
+        assert_eq!(
+            act(
+                first,
+                2,
+                Action::Change(vec![ClaimChange::Release(name("db"))])
+            ),
+            (second, 8)
+        );
         assert_eq!(act(first, 3, adopt(second, 1)), (first, 8));
         assert_eq!(act(late, 1, adopt(first, 1)), (first, 8));
-        assert_eq!(act(first, 4, Action::Release(name("db"))), (hasty, 9));
+        assert_eq!(
+            act(
+                first,
+                4,
+                Action::Change(vec![ClaimChange::Release(name("db"))])
+            ),
+            (hasty, 9)
+        );
         assert_eq!(state.counts().claims, 2);
     }
 }

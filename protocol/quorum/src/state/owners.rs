@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Client, FormerOwner, Grant};
 
 /// The most claims of all clients together, granted or waiting.
-const CLAIMS_MAX: usize = 65_536;
+pub(super) const CLAIMS_MAX: usize = 65_536;
 
 /// The claims to unique roles, in the order in which they were made.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use rolecast_quorum::{
-    Action, ActionResult, BatchBuilder, Client, Delivery, Directory, DirectoryId, DurableState,
-    Elector, ElectorConfig, LeaseLength, Output, PeerMessage, Query, QueryId, QueryReply, Receiver,
-    Timing, Usage, WaitReason,
+    Action, ActionResult, BatchBuilder, ClaimChange, Client, Delivery, Directory, DirectoryId,
+    DurableState, Elector, ElectorConfig, LeaseLength, Output, PeerMessage, Query, QueryId,
+    QueryReply, Receiver, Timing, Usage, WaitReason,
 };
 
 struct Trio {
@@ -127,7 +127,9 @@ impl Trio {
         assert!(
             matches!(
                 reply,
-                QueryReply::Executed(ActionResult::Claimed | ActionResult::Appended { .. })
+                QueryReply::Executed(
+                    ActionResult::Changed { refused: 0 } | ActionResult::Appended { .. }
+                )
             ),
             "{reply:?}"
         );
@@ -217,10 +219,18 @@ fn a_new_directory_is_admitted_only_once_a_majority_has_stored_it() {
 fn stalled_disks_end_no_lease_and_hold_back_fences_beyond_the_ceiling() {
     let mut trio = Trio::new();
     let client = trio.client();
-    trio.act(client, 1, Action::Claim(name("before")));
+    trio.act(
+        client,
+        1,
+        Action::Change(vec![ClaimChange::Claim(name("before"))]),
+    );
     trio.is_stalled = [true; 3];
     trio.begin(client.ordinal + 1_000_000);
-    trio.act(client, 2, Action::Claim(name("beyond")));
+    trio.act(
+        client,
+        2,
+        Action::Change(vec![ClaimChange::Claim(name("beyond"))]),
+    );
     for _ in 0..30 {
         assert_eq!(trio.owned_by(client), 1);
     }
