@@ -67,6 +67,7 @@ use tokio::time::{Instant, Sleep};
 use tracing::Instrument as _;
 
 use crate::error::ClosedReason;
+use crate::messaging::multicast::Outbox;
 use crate::messaging::role::Role;
 use crate::node::driver::access::Access;
 use crate::node::driver::barriers::Barriers;
@@ -258,6 +259,7 @@ impl Driver {
                 tokio::task::yield_now().await;
                 self.shared.take_more_work(&mut ready.work);
             }
+            gather(&ready.work.outboxes).await;
             self.now = self.clock.now();
             let late = self.clock.instant(self.now).saturating_duration_since(due);
             if late >= STALL_WARNING_MIN {
@@ -419,7 +421,11 @@ impl Driver {
                 self.on_output(output);
             }
             // Flows that became writable send again, which may produce more outputs.
-            if !self.send_writable() && !self.request_acks() && !self.rotate_flows() && !self.review_calls() {
+            if !self.send_writable()
+                && !self.request_acks()
+                && !self.rotate_flows()
+                && !self.review_calls()
+            {
                 break;
             }
         }
@@ -580,6 +586,19 @@ impl Driver {
     }
 }
 
+/// Lets the senders that wait in line append their messages. Each has only one, and would otherwise get a packet of its own.
+async fn gather(outboxes: &[Arc<Outbox>]) {
+    let filling = || outboxes.iter().filter_map(|outbox| outbox.filling_bytes());
+    let mut before = 0;
+    for _ in 0..GATHERING_YIELDS_MAX {
+        let bytes = filling().sum();
+        if bytes <= std::mem::replace(&mut before, bytes) {
+            return;
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
 fn warn_of_small_payloads(peer: NodeId, bytes_max: u64) {
     tracing::warn!(
         %peer,
@@ -608,8 +627,10 @@ impl Drop for Driver {
 /// The most received data frames that one turn handles.
 /// In a burst of requests, the first replies are then in flight while the rest is processed, so that both ends work at the same time.
 const DATA_FRAMES_MAX: usize = 32;
-/// Like [`DATA_FRAMES_MAX`], for the program's commands.
-const COMMANDS_MAX: usize = 32;
+/// The most commands of one turn. A flush costs as much as ten small requests.
+const COMMANDS_MAX: usize = 128;
+/// How often the driver yields to senders that take turns, before it sends what they have appended.
+const GATHERING_YIELDS_MAX: usize = 64;
 /// The driver yields after a turn with this many events, commands or calls; a single request is not delayed by a yield.
 const BUSY_MIN: usize = 8;
 /// The driver yields after this many consecutive turns in any case.

@@ -73,7 +73,9 @@ impl Extras {
         (!keys.is_empty() || !headers.is_empty()).then(|| {
             Arc::new(Extras {
                 keys,
-                header_bytes: with_previous(&headers).map(|(previous, own)| header_cost_bytes(previous, own)).sum(),
+                header_bytes: with_previous(&headers)
+                    .map(|(previous, own)| header_cost_bytes(previous, own))
+                    .sum(),
                 headers: (!headers.is_empty()).then(|| headers.into()),
                 ..Extras::default()
             })

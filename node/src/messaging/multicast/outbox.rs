@@ -339,6 +339,12 @@ impl Outbox {
         CAPACITY_BYTES.saturating_sub(unused)
     }
 
+    /// How much it holds, if that is less than a batch and further senders are about to add to it.
+    pub(crate) fn filling_bytes(&self) -> Option<usize> {
+        let bytes = (!self.line.is_empty()).then(|| self.bytes());
+        bytes.filter(|bytes| *bytes < BATCH_BYTES_FULL)
+    }
+
     /// Withholds the unused room beyond this size, until the next [`release`](Self::release).
     pub(crate) fn narrow(&self, bytes: usize) {
         let withheld = self.withheld.load(Ordering::Relaxed);
