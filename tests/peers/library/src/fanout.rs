@@ -122,7 +122,7 @@ fn names(args: &Args) -> Arc<[String]> {
 }
 
 /// A payload in an allocation of its own, as a program's encoder would return it.
-fn message(kind: u8, number: u64, size: usize) -> Bytes {
+pub fn message(kind: u8, number: u64, size: usize) -> Bytes {
     let mut payload = vec![kind; size.max(HEAD_BYTES)];
     payload[1..HEAD_BYTES].copy_from_slice(&number.to_le_bytes());
     payload.into()
@@ -137,7 +137,7 @@ fn head_of(payload: &[u8]) -> (u8, u64) {
 const HEAD_BYTES: usize = 9;
 const GREETING: u8 = 1;
 /// The number counts the messages of its task.
-const DATA: u8 = 2;
+pub const DATA: u8 = 2;
 /// The number is the time of sending.
 const TIMED: u8 = 3;
 /// The number says how many messages were sent.

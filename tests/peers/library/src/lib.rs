@@ -13,6 +13,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 pub use calls::{Operation, repeat};
+pub use fanout::{DATA, message};
 
 pub type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 

@@ -1,7 +1,7 @@
 //! Rolecast's side of the scenario `pubsub`. It also builds against release 0.1.5.
 
 use bytes::Bytes;
-use library_load::{Args, Operation, Result, System, repeat, run};
+use library_load::{Args, DATA, Operation, Result, System, message, repeat, run};
 use rolecast::{Channel, MeshSecret, Node};
 
 #[derive(Clone)]
@@ -42,7 +42,7 @@ struct AwaitReceipt(Channel);
 
 impl Operation for AwaitReceipt {
     async fn run(&self, _: u64) -> Result {
-        let receipt = self.0.multicast(vec![1; 64]).await?;
+        let receipt = self.0.multicast(message(DATA, 0, 64)).await?;
         if !receipt.acked().await?.is_complete() {
             return Err("a holder has not acknowledged".into());
         }
