@@ -45,7 +45,7 @@ use crate::messaging::on_demand::start_holder;
 use crate::messaging::stall::with_timeout;
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
-use crate::runtime::line::Turn;
+use crate::runtime::line::{BriefWait, POLLED_WITHIN, Turn};
 use crate::runtime::timeout::Timeout;
 
 pub(crate) use outbox::{Content, Outbox, OutboxEntry, QueuedRequestAll};
@@ -224,6 +224,7 @@ impl<'a> IntoFuture for Multicast<'a> {
     fn into_future(self) -> Multicasting<'a> {
         Multicasting {
             multicast: self,
+            place: None,
             room: None,
             boxed: None,
         }
@@ -232,11 +233,13 @@ impl<'a> IntoFuture for Multicast<'a> {
 
 /// A multicast that is being sent.
 ///
-/// It allocates only when it has to wait.
+/// It allocates only when it has to wait for long.
 /// Cancel safe, as [`Multicast`] says.
 #[must_use = "nothing is sent before this is awaited"]
 pub struct Multicasting<'a> {
     multicast: Multicast<'a>,
+    /// Its place in the outbox's line, during a brief wait.
+    place: Option<Turn<'a>>,
     room: Option<WaitForRoom<'a>>,
     /// The sending of a large payload, or to a pattern.
     boxed: Option<SendBoxed<'a>>,
@@ -299,8 +302,12 @@ impl<'a> Multicasting<'a> {
             }
         }
         let awaits_mesh = shared.join_state.holds_back(&outbox.role.name);
-        let at_once = if self.room.is_none() && !awaits_mesh {
-            try_reserve(shared, outbox, self.multicast.room_bytes())
+        let at_once = if self.place.is_none()
+            && self.room.is_none()
+            && !awaits_mesh
+            && outbox.line.is_empty()
+        {
+            try_reserve_first(shared, outbox, self.multicast.room_bytes())
         } else {
             None
         };
@@ -364,23 +371,46 @@ impl<'a> Multicasting<'a> {
         cx: &mut Context<'_>,
         outbox: &'a Arc<Outbox>,
     ) -> Poll<Result<Room<'a>, NotSent>> {
-        let begin = || -> WaitForRoom<'a> {
-            let shared = &self.multicast.channel.shared;
-            let bytes = self.multicast.room_bytes();
-            let timeout = self.multicast.effective_timeout();
-            let is_published = !self.multicast.needs_receiver;
-            let wait = async move |total| {
-                let (turn, deadline) = take_turn(shared, outbox, total, is_published).await?;
-                let room = reserve_for(shared, outbox, bytes, deadline, is_published);
-                Ok((turn.place().during(room).await?, turn))
+        if let Some(room) = &mut self.room {
+            return room.as_mut().poll(cx);
+        }
+        let shared = &self.multicast.channel.shared;
+        let bytes = self.multicast.room_bytes();
+        let timeout = self.multicast.effective_timeout();
+        let place = self.place.take().unwrap_or_else(|| outbox.line.join());
+        // A timeout for the whole wait has to start at once.
+        if timeout.and_then(Timeout::total).is_none() {
+            let Poll::Ready(end) = place.poll_briefly(cx, || start_watchdog(shared, outbox)) else {
+                self.place = Some(place);
+                return Poll::Pending;
             };
-            Box::pin(async move {
-                let room = with_timeout(shared, outbox, timeout, wait).await;
-                room.unwrap_or_else(|| Err(why_stalled(shared, outbox)))
-            })
+            if end == BriefWait::First
+                && !shared.join_state.holds_back(&outbox.role.name)
+                && let Some(room) = try_reserve_first(shared, outbox, bytes)
+            {
+                return Poll::Ready(Ok((room, place)));
+            }
+        }
+        let is_published = !self.multicast.needs_receiver;
+        let wait = async move |total| {
+            let (turn, deadline) = await_turn(shared, outbox, place, total, is_published).await?;
+            let room = reserve_for(shared, outbox, bytes, deadline, is_published);
+            Ok((turn.place().during(room).await?, turn))
         };
-        self.room.get_or_insert_with(begin).as_mut().poll(cx)
+        let room = Box::pin(async move {
+            let room = with_timeout(shared, outbox, timeout, wait).await;
+            room.unwrap_or_else(|| Err(why_stalled(shared, outbox)))
+        });
+        self.room.insert(room).as_mut().poll(cx)
     }
+}
+
+fn start_watchdog(shared: &Shared, outbox: &Arc<Outbox>) {
+    let outbox = Arc::clone(outbox);
+    shared.spawn_without_span(async move {
+        tokio::time::sleep(POLLED_WITHIN).await;
+        outbox.line.end_brief_waits();
+    });
 }
 
 /// Waits until the sends that began earlier are in the outbox or have ended, and then for a join that is in progress.
@@ -393,12 +423,23 @@ pub(crate) async fn take_turn<'a>(
     timeout: Option<Duration>,
     is_published: bool,
 ) -> Result<(Turn<'a>, Option<Instant>), NotSent> {
+    await_turn(shared, outbox, outbox.line.join(), timeout, is_published).await
+}
+
+/// As [`take_turn`], for a sender that has a place in the outbox's line.
+async fn await_turn<'a>(
+    shared: &Shared,
+    outbox: &'a Outbox,
+    place: Turn<'a>,
+    timeout: Option<Duration>,
+    is_published: bool,
+) -> Result<(Turn<'a>, Option<Instant>), NotSent> {
     let mut deadline = timeout.map(deadline_in);
     let state = &shared.join_state;
     let mesh_deadline = is_published
         .then(|| state.mesh_deadline(deadline))
         .flatten();
-    let enter = outbox.line.enter(|time| shared.pause(time));
+    let enter = place.wait(|time| shared.pause(time));
     let turn = match deadline {
         None => enter.await,
         Some(deadline) => {
@@ -422,15 +463,15 @@ pub(crate) async fn take_turn<'a>(
     Ok((turn, deadline))
 }
 
-/// Reserves room without waiting, if the outbox takes messages and has some, no earlier sender waits, and the role has enough holders.
+/// Reserves room for a sender that follows no other one, if the outbox takes messages and has some, and the role has enough holders.
 #[inline(always)]
-fn try_reserve<'a>(
+fn try_reserve_first<'a>(
     shared: &Shared,
     outbox: &'a Outbox,
     bytes: usize,
 ) -> Option<SemaphorePermit<'a>> {
     let takes_messages = outbox.is_open() || opening::may_defer(shared, outbox);
-    if !takes_messages || !outbox.line.is_empty() || check_holders(shared, outbox).is_err() {
+    if !takes_messages || check_holders(shared, outbox).is_err() {
         return None;
     }
     outbox.try_reserve(bytes)

@@ -5,12 +5,15 @@
 //! Only its own future can move a send on, and a program may stop polling that: `buffered` does while the body of its loop runs.
 //! So a sender that waits wakes those ahead of it now and then, and passes the ones that are not polled in response.
 //! They are *dormant*, and keep their places. Executors poll in the order of waking, so the sends of one combinator never pass each other.
+//!
+//! Timers cost several times as much as a small message, and busy senders pass through the line for each one.
+//! So a sender may begin with a *brief* wait, for which one watchdog of the whole line stands in.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -18,7 +21,7 @@ use tokio::time::Instant;
 use crate::runtime::mutex::Mutex;
 
 /// A future that is not polled for this long after it was woken is dormant. A guess: longer than a runtime's usual delay.
-const POLLED_WITHIN: Duration = Duration::from_millis(50);
+pub(crate) const POLLED_WITHIN: Duration = Duration::from_millis(50);
 /// The pauses of a waiting sender double up to this, since thousands may wait for a slow holder.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
@@ -33,6 +36,9 @@ pub(crate) struct Line {
 struct Waiters {
     by_number: BTreeMap<u64, Waiter>,
     last_number: u64,
+    has_watchdog: bool,
+    /// The brief waits of the waiters up to this one are over.
+    overdue_upto: u64,
 }
 
 #[derive(Default)]
@@ -55,6 +61,14 @@ pub(crate) struct WaiterPlace<'a> {
     number: u64,
 }
 
+/// How a brief wait has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BriefWait {
+    First,
+    /// The sender has to go on with [`Turn::wait`].
+    Overdue,
+}
+
 impl Line {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
@@ -66,10 +80,70 @@ impl Line {
     where
         Pause: Future<Output = ()>,
     {
-        let turn = self.join();
-        let place = turn.place();
+        self.join().wait(pause).await
+    }
+
+    /// Takes the last place.
+    pub(crate) fn join(&self) -> Turn<'_> {
+        self.length.fetch_add(1, Ordering::AcqRel);
+        let mut waiters = self.waiters.lock();
+        waiters.last_number += 1;
+        let number = waiters.last_number;
+        waiters.by_number.insert(number, Waiter::default());
+        Turn(WaiterPlace { line: self, number })
+    }
+
+    /// Ends all brief waits. The watchdog calls it after [`POLLED_WITHIN`].
+    pub(crate) fn end_brief_waits(&self) {
+        let mut waiters = self.waiters.lock();
+        waiters.has_watchdog = false;
+        let first = waiters.overdue_upto + 1;
+        waiters.overdue_upto = waiters.last_number;
+        let recent = waiters.by_number.range_mut(first..);
+        let wakers = Vec::from_iter(recent.filter_map(|(_, waiter)| waiter.waker.take()));
+        drop(waiters);
+        wakers.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl<'a> Turn<'a> {
+    pub(crate) fn place(&self) -> WaiterPlace<'a> {
+        self.0
+    }
+
+    /// Waits for the first place without a timer.
+    pub(crate) fn poll_briefly(
+        &self,
+        cx: &Context<'_>,
+        start_watchdog: impl FnOnce(),
+    ) -> Poll<BriefWait> {
+        let WaiterPlace { line, number } = self.0;
+        let mut waiters = line.waiters.lock();
+        let (&first, head) =
+            (waiters.by_number.first_key_value()).expect("this waiter is in the line");
+        if first == number {
+            return Poll::Ready(BriefWait::First);
+        }
+        if head.is_dormant || number <= waiters.overdue_upto {
+            return Poll::Ready(BriefWait::Overdue);
+        }
+        waiters.note_polled(number, cx);
+        let has_watchdog = std::mem::replace(&mut waiters.has_watchdog, true);
+        drop(waiters);
+        if !has_watchdog {
+            start_watchdog();
+        }
+        Poll::Pending
+    }
+
+    /// Waits until this place is the first. `pause` is the node's timer. Cancel safe.
+    pub(crate) async fn wait<Pause>(self, pause: impl Fn(Duration) -> Pause) -> Self
+    where
+        Pause: Future<Output = ()>,
+    {
+        let place = self.place();
         if place.follows_only_dormant() {
-            return turn;
+            return self;
         }
         let mut looked_at = None;
         let mut time = POLLED_WITHIN;
@@ -82,7 +156,7 @@ impl Line {
                 pausing.as_mut().poll(cx).map(|()| false)
             });
             if place.during(wait).await {
-                return turn;
+                return self;
             }
             let now = Instant::now();
             looked_at = Some(now);
@@ -94,20 +168,16 @@ impl Line {
             };
         }
     }
-
-    fn join(&self) -> Turn<'_> {
-        self.length.fetch_add(1, Ordering::AcqRel);
-        let mut waiters = self.waiters.lock();
-        waiters.last_number += 1;
-        let number = waiters.last_number;
-        waiters.by_number.insert(number, Waiter::default());
-        Turn(WaiterPlace { line: self, number })
-    }
 }
 
-impl<'a> Turn<'a> {
-    pub(crate) fn place(&self) -> WaiterPlace<'a> {
-        self.0
+impl Waiters {
+    fn note_polled(&mut self, number: u64, cx: &Context<'_>) {
+        if let Some(own) = self.by_number.get_mut(&number) {
+            *own = Waiter {
+                waker: Some(cx.waker().clone()),
+                ..Waiter::default()
+            };
+        }
     }
 }
 
@@ -116,12 +186,7 @@ impl WaiterPlace<'_> {
     pub(crate) async fn during<T>(self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         poll_fn(|cx| {
-            if let Some(own) = self.line.waiters.lock().by_number.get_mut(&self.number) {
-                *own = Waiter {
-                    waker: Some(cx.waker().clone()),
-                    ..Waiter::default()
-                };
-            }
+            self.line.waiters.lock().note_polled(self.number, cx);
             future.as_mut().poll(cx)
         })
         .await

@@ -27,6 +27,7 @@ mod stuck_in_order;
 mod tasks;
 mod transfers;
 mod usage;
+mod waits;
 
 use rolecast_sim::{Check, Sim, Verdict};
 use rolecast_test_support::effort;
