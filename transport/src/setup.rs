@@ -106,7 +106,7 @@ impl Setup {
     pub(crate) fn on_event(&mut self, event: Event) {
         match event {
             Event::HandshakeDataReady if matches!(self.step, Step::Unanswered) => {
-                self.step = Step::Handshaking
+                self.step = Step::Handshaking;
             }
             Event::Connected => self.step = Step::Connected,
             Event::ConnectionLost { reason } => self.lost = Some(reason),

@@ -365,7 +365,7 @@ impl Liar {
             Output::Dial { addr, peer } => self.transport.dial(addr, peer),
             Output::Knock { addr } => self.transport.knock(addr),
             Output::Datagram { link, bytes } => {
-                self.transport.send_datagram(&self.links[&link.0], bytes)
+                self.transport.send_datagram(&self.links[&link.0], bytes);
             }
             Output::Frame {
                 link,
@@ -537,7 +537,8 @@ async fn a_liar_gets_no_member_declared_failed_and_revokes_nothing() {
         assert_eq!(mesh[0].revocations().await, Ok(Vec::new()));
 
         // With the secret, each of these frames is believed.
-        let liar = Liar::join(Trust::from_secret(&secret, &NodeKey::generate()), &mesh[0]).await;
+        let mut liar =
+            Liar::join(Trust::from_secret(&secret, &NodeKey::generate()), &mesh[0]).await;
         liar.tell(&revokes);
         until(async || mesh[0].revocations().await.unwrap().len() == 1).await;
         liar.tell(&has_left);

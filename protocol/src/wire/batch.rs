@@ -689,6 +689,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn repeated_headers_travel_once_and_reach_every_message() {
+        let headers = |text: &str| Headers::decode(text.as_bytes()).expect("they are well-formed");
+        let sent = ["a:1\n", "a:1\n", "a:1\n", "", "a:1\n", "a:2\n", "a:2\n"].map(headers);
+        let mut builder = BatchBuilder::new();
+        for own in &sent {
+            builder.push(b"", None);
+            builder.set_headers(own);
+        }
+        let batch = builder.take().expect("something was pushed");
+        let encoded = batch.encoded_headers();
+        assert_eq!(encoded, "a:1\n\n=\n=\n\na:1\n\na:2\n\n=\n");
+        let parse = |encoded: &str| {
+            Batch::parse(batch.count, batch.body.clone())?.parse_headers(encoded.as_bytes())
+        };
+        assert_eq!(parse(&encoded).expect("it is valid").header_list(), sent);
+        assert!(parse("=\n").is_none());
+        assert!(parse("a:1\n\na:1\n\n").is_none());
+    }
+
+    #[test]
     fn a_builder_keeps_no_part_of_a_long_batch() {
         let mut builder = BatchBuilder::new();
         // The short batch gets a buffer of the long one's size.

@@ -27,14 +27,16 @@ class Fanout:
     pause_us: int = 0
 
 
+SUBSCRIBED_NAMES = "20,000 names, each subscribed"
 FANOUTS = {
     "multicast to 4, 64 B": Fanout(),
     "multicast to 4, 1 KiB": Fanout(size=1 << 10),
     "multicast to 4, 64 KiB": Fanout(size=64 << 10),
     "latency of a multicast to 4, 256 B": Fanout(size=256, pause_us=1000),
     "100,000 names to a pattern": Fanout(subs=1, names=100_000, pattern=1),
-    "20,000 names, each subscribed": Fanout(subs=1, names=20_000),
+    SUBSCRIBED_NAMES: Fanout(subs=1, names=20_000),
 }
+REQUESTS = {"requests, 1 in flight": 1, "requests, 64 in flight": 64}
 OWN_FANOUTS = {
     "multicast to 4, 64 B, two headers": Fanout(headers=1),
     "multicast to 4, 64 B, 100 tasks": Fanout(tasks=100),
@@ -89,7 +91,7 @@ def systems(options: Options) -> Systems:
 
 def measure_rolecast(lab: Trial, program: str) -> Iterator[Figure]:
     groups = partial(Group, lab, program, lab.options.mesh_host, "", has_tls=True)
-    yield from measure_common(lab, groups)
+    yield from measure_common(lab, groups, FANOUTS)
     for case, fanout in lab.options.chosen(OWN_FANOUTS):
         yield measure_fanout(groups(), case, fanout)
     for case, measure in lab.options.chosen(OWN_CALLS):
@@ -98,18 +100,22 @@ def measure_rolecast(lab: Trial, program: str) -> Iterator[Figure]:
 
 def measure_zenoh(lab: Trial) -> Iterator[Figure]:
     make_certificates(lab)
-    return measure_common(lab, partial(Group, lab, "load-zenoh", HOST, "", lab.options.has_tls))
+    groups = partial(Group, lab, "load-zenoh", HOST, "", lab.options.has_tls)
+    # Zenoh 1.10 does not finish this case within minutes.
+    fanouts = {case: fanout for case, fanout in FANOUTS.items() if case != SUBSCRIBED_NAMES}
+    return measure_common(lab, groups, fanouts)
 
 
 def measure_nats(lab: Trial) -> Iterator[Figure]:
     server = f"{HOST}:{Nats(lab, 1, settings=NATS_PATIENCE).ports[0]}"
-    return measure_common(lab, partial(Group, lab, "load-nats", HOST, server, lab.options.has_tls))
+    groups = partial(Group, lab, "load-nats", HOST, server, lab.options.has_tls)
+    return measure_common(lab, groups, FANOUTS)
 
 
-def measure_common(lab: Trial, groups: Groups) -> Iterator[Figure]:
-    for case, fanout in lab.options.chosen(FANOUTS):
+def measure_common(lab: Trial, groups: Groups, fanouts: dict[str, Fanout]) -> Iterator[Figure]:
+    for case, fanout in lab.options.chosen(fanouts):
         yield measure_fanout(groups(), case, fanout)
-    for case, tasks in lab.options.chosen({"requests, 1 in flight": 1, "requests, 64 in flight": 64}):
+    for case, tasks in lab.options.chosen(REQUESTS):
         group = groups()
         group.start("serve")
         result = run_sender(group.start("request", size=64, tasks=tasks))

@@ -97,6 +97,7 @@ fn transport() -> TransportConfig {
     config
         .initial_mtu(PACKET_BYTES)
         .mtu_discovery_config(Some(mtu_discovery))
+        .send_fairness(false)
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
         .send_window(u64::from(CONNECTION_WINDOW))
@@ -106,7 +107,7 @@ fn transport() -> TransportConfig {
 }
 
 /// These are the transport's own.
-const PACKET_BYTES: u16 = 6500;
+const PACKET_BYTES: u16 = 8952;
 const STREAM_WINDOW: u32 = 8 << 20;
 const CONNECTION_WINDOW: u32 = 2 * STREAM_WINDOW + (1 << 20);
 const SOCKET_BUFFER: usize = 4 << 20;
