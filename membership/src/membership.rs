@@ -123,6 +123,7 @@ pub struct Membership {
     pub(crate) next_watch: Time,
     /// The earliest of all deadlines.
     deadline: Option<Time>,
+    last_stall: Option<Time>,
 }
 
 /// Whether this node takes part.
@@ -189,6 +190,7 @@ impl Membership {
             rng,
             outputs: VecDeque::new(),
             deadline: None,
+            last_stall: None,
         };
         membership.dial_seeds();
         membership.find_deadline();
@@ -275,6 +277,12 @@ impl Membership {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Time> {
         self.deadline
+    }
+
+    /// When this process last resumed after a stall, whichever input came first.
+    #[must_use]
+    pub fn last_stall(&self) -> Option<Time> {
+        self.last_stall
     }
 
     /// Recomputes the cached deadline.
@@ -392,6 +400,9 @@ impl Membership {
     /// Advances the clock; returns whether this node is still active.
     pub(crate) fn begin(&mut self, now: Time) -> bool {
         self.now = self.now.max(now);
+        if (self.deadline).is_some_and(|deadline| self.now.since(deadline) >= STALL_MIN) {
+            self.last_stall = Some(self.now);
+        }
         let late = self
             .detection_deadline()
             .map(|deadline| self.now.since(deadline));
@@ -494,6 +505,8 @@ impl Membership {
     }
 }
 
+/// A deadline that is this long past shows that the process has stalled.
+const STALL_MIN: Duration = Duration::from_secs(1);
 /// How many members learn of a leave by a packet; every connected peer learns of it by a frame.
 const FAREWELLS_MAX: usize = 128;
 /// The capacity that the empty output queue may keep.

@@ -237,10 +237,7 @@ impl Engine {
 
     fn on_timeout(&mut self, now: Time) {
         let membership = &mut self.cx.group.membership;
-        if let Some(at) = membership.poll_timeout().filter(|at| *at <= now) {
-            if now.since(at) >= absent::STALL_MIN {
-                self.absent.on_out_of_touch(now);
-            }
+        if membership.poll_timeout().is_some_and(|at| at <= now) {
             membership.handle(now, rolecast_membership::Input::Timeout);
             self.finish_step(now);
         }

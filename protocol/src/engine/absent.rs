@@ -65,7 +65,7 @@ impl Absent {
         }
     }
 
-    /// This node has stalled, suspects a member or was declared down, so it may have missed registrations.
+    /// This node suspects a member or was declared down, so it may have missed registrations.
     pub(super) fn on_out_of_touch(&mut self, now: Time) {
         self.catches_up_until = now + CATCHES_UP_WITHIN;
     }
@@ -216,7 +216,9 @@ impl Engine {
         node: NodeId,
         names: impl Iterator<Item = &'a RoleName>,
     ) {
-        if now >= self.absent.catches_up_until {
+        let last_stall = self.cx.group.membership.last_stall();
+        let has_stalled = last_stall.is_some_and(|at| now < at + CATCHES_UP_WITHIN);
+        if now >= self.absent.catches_up_until && !has_stalled {
             return;
         }
         let names = BTreeSet::from_iter(names);
@@ -465,8 +467,6 @@ fn before_announcement(at: Time) -> Time {
     Time::from_micros(at.as_micros().saturating_sub(ANNOUNCED_WITHIN_US))
 }
 
-/// A timer that is this late shows that the process has stalled.
-pub(super) const STALL_MIN: Duration = Duration::from_secs(1);
 const ALL_KNOWN: Registration = Registration(u64::MAX);
 /// A subscription that is younger than this cannot expect its senders to know of it.
 const ANNOUNCED_WITHIN_US: u64 = 1_000_000;
