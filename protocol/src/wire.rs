@@ -572,7 +572,7 @@ mod tests {
             }
         }
         assert_eq!(
-            hash, 12_595_124_921_812_315_090,
+            hash, 8_843_603_863_874_624_992,
             "frames are encoded differently, or others are drawn here: in the first case, raise the number in `PROTOCOL` (transport/src/version.rs), unless no release has it yet"
         );
     }

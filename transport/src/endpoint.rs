@@ -84,6 +84,8 @@ pub struct Transport {
     /// The node's own port is [`OWN_PORT`], and the others are fresh ports for dials.
     ports: Slab<Port>,
     connections: Slab<Box<Connection>>,
+    /// The dials that QUIC has refused. They stay in progress until the next poll, so that many dials to one address fail once.
+    unstarted: Vec<(Origin, SocketAddr, ConnectError)>,
     timers: Timers,
     /// The connections that have to be updated.
     changed: ReadyQueue,
@@ -152,6 +154,7 @@ impl Transport {
             is_simulated,
             ports: Slab::from_iter([(OWN_PORT, port)]),
             connections: Slab::new(),
+            unstarted: Vec::new(),
             timers,
             changed: ReadyQueue::default(),
             readable: Default::default(),
@@ -338,12 +341,20 @@ impl Transport {
         into: &mut Vec<TransportEvent>,
         data_frames_max: usize,
     ) -> Poll<bool> {
+        for (origin, addr, error) in self.unstarted.drain(..) {
+            let problem = Problem::Unreachable(error.to_string());
+            origin.fail(addr, &problem, &mut self.shared);
+        }
         let before = into.len();
         let bulk_frames_max = data_frames_max.min(BULK_FRAMES_MAX);
         let mut quota = [CONTROL_FRAMES_MAX, data_frames_max, bulk_frames_max];
         let mut has_more = self.receive(cx, &mut quota, into);
         self.poll_unsent(cx);
         let now = self.timers.now();
+        if self.timers.has_due(now) {
+            // QUIC expects to send first: a timer could end a connection before its close packet has left, or belong to a peer's former address.
+            self.flush();
+        }
         while let Some(slot) = self.timers.take_due(now) {
             self.connections[slot].quic.handle_timeout(now);
             self.changed.push(slot);
@@ -428,10 +439,7 @@ impl Transport {
         };
         match connected {
             Ok((handle, quic)) => self.add(port, handle, quic, Setup::new(origin, addr, now)),
-            Err(error) => {
-                let problem = Problem::Unreachable(error.to_string());
-                origin.fail(addr, &problem, &mut self.shared);
-            }
+            Err(error) => self.unstarted.push((origin, addr, error)),
         }
     }
 

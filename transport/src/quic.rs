@@ -102,8 +102,8 @@ impl Settings {
         config
             .initial_mtu(known.unwrap_or(initial))
             .mtu_discovery_config(Some(mtu_discovery))
-            // No two streams have the same priority, and taking turns costs time for each packet.
-            .send_fairness(false)
+            // Otherwise QUIC stays with a stream until it is empty, whatever the priorities.
+            .send_fairness(true)
             .max_concurrent_uni_streams(VarInt::from_u32(STREAMS))
             .max_concurrent_bidi_streams(VarInt::from_u32(0))
             .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))

@@ -89,6 +89,10 @@ impl Timers {
         self.due.extend(at.map(|at| (at, slot)));
     }
 
+    pub(crate) fn has_due(&self, now: Instant) -> bool {
+        self.due.first().is_some_and(|(at, _)| *at <= now)
+    }
+
     /// Removes and returns a slot that is due.
     pub(crate) fn take_due(&mut self, now: Instant) -> Option<usize> {
         let &(_, slot) = self.due.first().filter(|(at, _)| *at <= now)?;

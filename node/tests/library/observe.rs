@@ -111,7 +111,8 @@ async fn what_the_transport_finds_wrong_is_counted_too() {
     within(async {
         let secret = MeshSecret::generate();
         let node = builder(&secret).start().await.expect("it starts");
-        for (number, stream) in [(1, StreamKind::Control), (2, StreamKind::Data)] {
+        let frames = [(StreamKind::Control, 4 << 20), (StreamKind::Data, 32 << 20)];
+        for (number, (stream, bytes)) in (1..).zip(frames) {
             let trust = Trust::from_secret(&secret, &NodeKey::generate());
             let mut config = TransportConfig::new(([127, 0, 0, 1], 0).into(), trust, 1);
             config.limits = Limits {
@@ -124,7 +125,7 @@ async fn what_the_transport_finds_wrong_is_counted_too() {
             let TransportEvent::LinkUp { link, .. } = next(&mut liar).await else {
                 panic!("there is no link");
             };
-            liar.send_frame(&link, stream, Bytes::from(vec![0; 32 << 20]), Bytes::new());
+            liar.send_frame(&link, stream, Bytes::from(vec![0; bytes]), Bytes::new());
             let TransportEvent::LinkDown { why, .. } = next(&mut liar).await else {
                 panic!("there is no second link");
             };

@@ -22,6 +22,7 @@ fn an_awaited_receipt_takes_no_longer_than_a_request() {
             }
         });
         let news = nodes[0].channel("news");
+        news.wait_for_holders(1).await.unwrap();
         news.request("").await.unwrap();
         let began = sim.now();
         for _ in 0..ROUNDS {

@@ -97,7 +97,6 @@ fn transport() -> TransportConfig {
     config
         .initial_mtu(PACKET_BYTES)
         .mtu_discovery_config(Some(mtu_discovery))
-        .send_fairness(false)
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
         .send_window(u64::from(CONNECTION_WINDOW))
