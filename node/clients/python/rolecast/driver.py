@@ -41,7 +41,7 @@ Task: TypeAlias = Callable[[], object] | Exchange | Buffered
 
 # How long a guest that has become blocked can delay a frame. This is a guess.
 _STAND_BY_S = 0.02
-# A socket that was not read for longer may have been closed, which a write would not notice.
+# A socket that is idle, or was not read for longer, may have been closed, which a write would not notice.
 _TRUSTED_S = 0.005
 
 
@@ -114,7 +114,7 @@ class Driver:
                 _in_turn.add(thread)
                 self.guest = guest
                 now = time.monotonic()
-                if reads or now > self._read_at + _TRUSTED_S:
+                if reads or not self.session.exchanges or now > self._read_at + _TRUSTED_S:
                     self._read_at = now
                     self._read()
                 self._run_posted()
