@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
-"""Draws the JSON lines on the standard input as SVG. It needs matplotlib.
+"""Draws the results on the standard input as SVG. It needs matplotlib.
 
-`ratios` draws the results of compare.py, and `costs` those of scale.py.
+`ratios` draws the results of compare.py, `costs` those of scale.py, and `peers` those of
+`tests/peers/run --only pubsub`.
 """
 
 import argparse
+import csv
 import json
 import sys
 
@@ -13,6 +15,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from compare import Result
+
+PEERS = {"zenoh-tls": "Zenoh with TLS", "nats-tls": "NATS with TLS"}
 
 
 def draw_ratios(axes: Axes, results: list[Result]) -> None:
@@ -42,6 +46,23 @@ def draw_costs(axes: Axes, results: list[Result]) -> None:
     axes.legend(loc="upper left", bbox_to_anchor=(1, 1))
 
 
+def draw_peers(axes: Axes, results: list[Result]) -> None:
+    axes.set(title="Speed compared with Zenoh and NATS", xscale="log", xlim=(0.05, 30))
+    axes.set_xlabel("how many times as fast Rolecast is; left of the line, the peer is faster")
+    cases = list(dict.fromkeys(row["case"] for row in results if row["system"] in PEERS))
+    for index, (system, name) in enumerate(PEERS.items()):
+        rows = [row for row in results if row["system"] == system]
+        places = [cases.index(row["case"]) + 0.4 * index - 0.2 for row in rows]
+        speeds = [float(row["ratio"]) ** (1 if row["better"] == "more" else -1) for row in rows]
+        bars = axes.barh(places, [speed - 1 for speed in speeds], 0.4, left=1, label=name)
+        axes.bar_label(bars, [f"{speed:.2g}" for speed in speeds], padding=3)
+    axes.set_xticks([0.1, 1, 10], ["0.1", "1", "10"])
+    axes.set_yticks(range(len(cases)), cases)
+    axes.axvline(1, color="gray")
+    axes.invert_yaxis()
+    axes.legend(loc="upper left")
+
+
 def title(result: Result) -> str:
     size = size_text(result["size"])
     if result["scenario"] == "reqrep":
@@ -57,15 +78,17 @@ def size_text(size: int) -> str:
 
 
 def main() -> None:
-    charts = {"ratios": draw_ratios, "costs": draw_costs}
+    charts = {"ratios": draw_ratios, "costs": draw_costs, "peers": draw_peers}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("chart", choices=charts)
-    draw = charts[parser.parse_args().chart]
-    results = [json.loads(line) for line in sys.stdin]
+    chart = parser.parse_args().chart
+    lines = [line for line in sys.stdin if not line.startswith("#")]
+    rows = csv.DictReader(lines, delimiter="\t") if chart == "peers" else map(json.loads, lines)
+    results: list[Result] = list(rows)
     if not results:
         parser.error("the standard input has no results")
     figure = Figure(figsize=(8.6, 4), layout="constrained")
-    draw(figure.add_subplot(), results)
+    charts[chart](figure.add_subplot(), results)
     # The same results give the same file, whose text can be searched.
     matplotlib.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "rolecast"})
     figure.savefig(sys.stdout.buffer, format="svg", metadata={"Date": None})

@@ -36,7 +36,8 @@ FANOUTS = {
     "100,000 names to a pattern": Fanout(subs=1, names=100_000, pattern=1),
     SUBSCRIBED_NAMES: Fanout(subs=1, names=20_000),
 }
-REQUESTS = {"requests, 1 in flight": 1, "requests, 64 in flight": 64}
+CONCURRENT_REQUESTS = "requests, 64 in flight"
+REQUESTS = {"requests, 1 in flight": 1, CONCURRENT_REQUESTS: 64}
 OWN_FANOUTS = {
     "multicast to 4, 64 B, two headers": Fanout(headers=1),
     "multicast to 4, 64 B, 100 tasks": Fanout(tasks=100),
@@ -91,7 +92,7 @@ def systems(options: Options) -> Systems:
 
 def measure_rolecast(lab: Trial, program: str) -> Iterator[Figure]:
     groups = partial(Group, lab, program, lab.options.mesh_host, "", has_tls=True)
-    yield from measure_common(lab, groups, FANOUTS)
+    yield from measure_common(lab, groups)
     for case, fanout in lab.options.chosen(OWN_FANOUTS):
         yield measure_fanout(groups(), case, fanout)
     for case, measure in lab.options.chosen(OWN_CALLS):
@@ -101,21 +102,23 @@ def measure_rolecast(lab: Trial, program: str) -> Iterator[Figure]:
 def measure_zenoh(lab: Trial) -> Iterator[Figure]:
     make_certificates(lab)
     groups = partial(Group, lab, "load-zenoh", HOST, "", lab.options.has_tls)
-    # Zenoh 1.10 does not finish this case within minutes.
-    fanouts = {case: fanout for case, fanout in FANOUTS.items() if case != SUBSCRIBED_NAMES}
-    return measure_common(lab, groups, fanouts)
+    # With TLS, Zenoh 1.10 stalls on this many subscriptions, and on concurrent queries.
+    return measure_common(lab, groups, skipped=(SUBSCRIBED_NAMES, CONCURRENT_REQUESTS))
 
 
 def measure_nats(lab: Trial) -> Iterator[Figure]:
     server = f"{HOST}:{Nats(lab, 1, settings=NATS_PATIENCE).ports[0]}"
     groups = partial(Group, lab, "load-nats", HOST, server, lab.options.has_tls)
-    return measure_common(lab, groups, FANOUTS)
+    return measure_common(lab, groups)
 
 
-def measure_common(lab: Trial, groups: Groups, fanouts: dict[str, Fanout]) -> Iterator[Figure]:
-    for case, fanout in lab.options.chosen(fanouts):
-        yield measure_fanout(groups(), case, fanout)
+def measure_common(lab: Trial, groups: Groups, skipped: tuple[str, ...] = ()) -> Iterator[Figure]:
+    for case, fanout in lab.options.chosen(FANOUTS):
+        if case not in skipped:
+            yield measure_fanout(groups(), case, fanout)
     for case, tasks in lab.options.chosen(REQUESTS):
+        if case in skipped:
+            continue
         group = groups()
         group.start("serve")
         result = run_sender(group.start("request", size=64, tasks=tasks))
