@@ -64,6 +64,8 @@ pub struct ReceivedFlow {
     pub registration: Option<u64>,
     /// Every message up to this one was received or given up.
     pub held: u64,
+    /// The messages that have arrived behind a missing one.
+    pub early: Vec<RangeInclusive<u64>>,
     /// Every message up to this one was taken by the program or given up.
     pub taken: u64,
     /// The last message that is known to be k-safe.

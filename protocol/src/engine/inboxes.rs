@@ -9,6 +9,7 @@ use crate::context::fan_out::SharedFlow;
 use crate::engine::Engine;
 use crate::group::Removed;
 use crate::group::patterns::gets;
+use crate::receiver::FlowIn;
 use crate::wire::digest::Span;
 use crate::wire::{FlowKey, WHOLE_PAYLOAD};
 
@@ -169,8 +170,10 @@ impl Engine {
     /// Lets an inbox begin with the next message of each flow that this node receives already.
     fn join_shared_flows(&mut self, inbox: InboxId, role: &RoleName) {
         let is_shared = |flow: &&SharedFlow| self.cx.group.fans_out && gets(role, &flow.role);
-        let closed = Vec::from_iter(self.cx.fan_out.closed().filter(is_shared).cloned());
-        for flow in self.shared_flows(role).into_iter().chain(closed) {
+        let mut flows = self.shared_flows(role);
+        flows.extend(self.cx.fan_out.closed().filter(is_shared).cloned());
+        flows.extend(self.interrupted_flows(role));
+        for flow in flows {
             let SharedFlow {
                 key,
                 born,
@@ -317,6 +320,20 @@ impl Engine {
             })
         });
         received.chain(own).collect()
+    }
+
+    /// The matching flows that lost their inboxes when this node was declared down, and may go on for the same registration.
+    fn interrupted_flows(&self, registered: &RoleName) -> Vec<SharedFlow> {
+        let group = &self.cx.group;
+        if !group.fans_out {
+            return Vec::new();
+        }
+        let flows = self.receiver.flows.values().filter(|flow| {
+            let goes_on =
+                |role| gets(registered, role) && group.receives_as(role, flow.registration());
+            !flow.has_inbox() && flow.role().is_some_and(goes_on)
+        });
+        flows.filter_map(FlowIn::position).collect()
     }
 
     /// Counts as taken what a dropped inbox got before this node began to fan out, with tickets that name no inbox.

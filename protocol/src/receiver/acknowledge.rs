@@ -92,9 +92,14 @@ impl FlowIn {
 
     /// How far the flow has come, if an inbox receives it.
     pub(crate) fn shared(&self) -> Option<SharedFlow> {
+        self.has_inbox().then(|| self.position())?
+    }
+
+    /// How far the flow has come, if this node has held its role.
+    pub(crate) fn position(&self) -> Option<SharedFlow> {
         Some(SharedFlow {
             key: self.key,
-            role: self.role().filter(|_| self.has_inbox())?.clone(),
+            role: self.role()?.clone(),
             born: self.born,
             delivered: self.highest_delivered(),
         })

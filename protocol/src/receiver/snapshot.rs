@@ -24,11 +24,13 @@ impl Receiver {
                 );
             }
             let taken = flow.untaken.least().map_or(u64::MAX, |first| first - 1);
+            let early = flow.sack_ranges().into_iter();
             snapshot.received.push(ReceivedFlow {
                 origin: flow.key.origin(),
                 id: flow.key.flow,
                 registration: is_received.then_some(flow.registration.0),
                 held: flow.held(),
+                early: early.map(|span| span.first..=span.last).collect(),
                 taken: taken.min(marks.watermark),
                 safe: flow.claim().map_or(0, |claim| claim.safe),
                 stability: flow.retained.stability(),

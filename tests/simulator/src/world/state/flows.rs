@@ -353,7 +353,10 @@ impl Flow {
                 self.describe(mesh, member, batch),
             );
         }
+        // A member that has lagged may have the batch, and wait for earlier ones that only the origin kept.
+        let has_arrived = member.state.is_some_and(|own| covers(&own.early, batch));
         if is_retained
+            && !has_arrived
             && mesh.scenario.attached.is_empty()
             && mesh.are_linked(member.process, other.process)
         {
