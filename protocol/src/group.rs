@@ -281,6 +281,18 @@ impl Group {
         }
     }
 
+    /// The roles and patterns that any node holds or observes.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &RoleName> {
+        let held = self.holders.keys().chain(self.subscribers.keys());
+        held.chain(self.observers.keys())
+    }
+
+    /// Whether any node holds this very role or pattern; `None` if none observes it either.
+    pub(crate) fn is_name_held(&self, name: &RoleName) -> Option<bool> {
+        let is_held = self.holders.contains_key(name) || self.subscribers.contains_key(name);
+        (is_held || self.observers.contains_key(name)).then_some(is_held)
+    }
+
     /// The roles and patterns that a node has registered.
     pub(crate) fn registered_by(&self, node: NodeId) -> Vec<RoleName> {
         let all = self.holders.iter().chain(&self.subscribers);

@@ -21,6 +21,8 @@ pub const INTERNAL_PREFIX: &str = "rolecast:";
 
 pub(crate) const OBSERVER_PREFIX: &str = "rolecast:observer:";
 pub(crate) const EXACT_SUFFIX: &str = "**";
+pub(crate) const SHARED_SUFFIX: &str = "*+";
+pub(crate) const ALONE_SUFFIX: &str = "*=";
 
 impl RoleName {
     /// The pattern that matches only this role. A pattern stays as it is.
@@ -52,12 +54,50 @@ impl RoleName {
         }
     }
 
+    /// The role of the flow that the roles under this pattern share. This pattern and wider ones match it, and no program can name it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shared(&self) -> RoleName {
+        RoleName::unchecked(&format!("{}{SHARED_SUFFIX}", self.stem()))
+    }
+
+    /// Undoes [`RoleName::shared`]; `None` for any other name.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn shared_by(&self) -> Option<RoleName> {
+        let name = self.as_str();
+        (name.ends_with(SHARED_SUFFIX)).then(|| RoleName::unchecked(&name[..name.len() - 1]))
+    }
+
+    /// The name that stands for the inboxes of this role or pattern alone, without those of wider patterns.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn alone(&self) -> RoleName {
+        RoleName::unchecked(&format!("{}{ALONE_SUFFIX}", self.stem()))
+    }
+
+    /// For a name from [`RoleName::alone`], a role that reaches its inboxes; `None` for any other name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn alone_in(&self) -> Option<RoleName> {
+        let stem = self.as_str().strip_suffix(ALONE_SUFFIX)?;
+        Some(RoleName::unchecked(stem))
+    }
+
+    fn stem(&self) -> &str {
+        self.prefix().unwrap_or(self.as_str())
+    }
+
     /// The name that the observers of this role or pattern register.
     ///
     /// # Errors
     /// [`RoleNameError`] if that would be too long.
     #[doc(hidden)]
     pub fn observers(&self) -> Result<RoleName, RoleNameError> {
+        if let Some(pattern) = self.shared_by() {
+            return Ok(pattern.observers()?.shared());
+        }
         RoleName::address(&format!("{OBSERVER_PREFIX}{self}"))
     }
 
@@ -66,7 +106,10 @@ impl RoleName {
     #[must_use]
     pub fn observed(&self) -> Option<RoleName> {
         let name = self.as_str().strip_prefix(OBSERVER_PREFIX)?;
-        RoleName::address(name).ok()
+        match self.shared_by() {
+            Some(pattern) => Some(pattern.observed()?.shared()),
+            None => RoleName::address(name).ok(),
+        }
     }
 
     /// Whether this is a pattern whose subscribers receive the multicasts to `role`, in any scope.

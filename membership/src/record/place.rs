@@ -7,7 +7,7 @@
 
 use std::fmt::Write as _;
 
-use crate::record::patterns::EXACT_SUFFIX;
+use crate::record::patterns::{ALONE_SUFFIX, EXACT_SUFFIX, SHARED_SUFFIX};
 use crate::record::{LABEL_BYTES_MAX, RoleName, RoleNameError};
 use crate::{NodeId, Record, Registration};
 
@@ -274,6 +274,9 @@ impl RoleName {
 
     /// Parses a name from a peer, which may be scoped or reserved.
     pub(crate) fn parse_any(name: &str) -> Result<RoleName, RoleNameError> {
+        if let Some(stem) = (name.strip_suffix(SHARED_SUFFIX)).or(name.strip_suffix(ALONE_SUFFIX)) {
+            return RoleName::exact(stem).map(|_| RoleName::unchecked(name));
+        }
         let (base, place) = match name.split_once(' ') {
             Some((base, place)) => (base, Some(place)),
             None => (name, None),

@@ -4,8 +4,8 @@
 //! The second half of the file scopes a channel to a site, a host, a node or a service.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,7 +33,7 @@ use crate::node::shared::Shared;
 ///
 /// A node can send to any number of roles.
 /// If it uses more than 1,536, it ends the sequences that it has not used for longest, once the holders have taken all their messages.
-/// The next multicast to such a role has the number 1 again, and still arrives after the earlier ones.
+/// The next multicast to such a role begins another sequence, or joins one that the roles under a subscriber's pattern share. It still arrives after the earlier ones.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -59,7 +59,9 @@ use crate::node::shared::Shared;
 pub struct Channel {
     pub(crate) shared: Arc<Shared>,
     /// An invalid role name is reported by the first send.
-    pub(crate) outbox: Result<Arc<Outbox>, RoleNameError>,
+    name: Result<RoleName, RoleNameError>,
+    /// With the default options it is looked up when it is first needed, since a multicast in a shared flow needs none.
+    outbox: OnceLock<Arc<Outbox>>,
     pub(crate) pick: Pick,
     pub(crate) slow: SlowReceivers,
     /// The site whose holders get anycasts and requests first.
@@ -71,10 +73,10 @@ pub struct Channel {
 
 impl Channel {
     pub(crate) fn new(shared: Arc<Shared>, role: Result<RoleName, RoleNameError>) -> Self {
-        let outbox = role.map(|role| shared.outbox(role, Mode::default(), SlowMembers::default()));
         Channel {
             shared,
-            outbox,
+            name: role,
+            outbox: OnceLock::new(),
             pick: Pick::default(),
             slow: SlowReceivers::default(),
             near: None,
@@ -86,17 +88,53 @@ impl Channel {
     /// The outbox for a send, or why the channel's name allows none.
     #[inline]
     pub(crate) fn destination(&self) -> Result<&Arc<Outbox>, NotSent> {
-        match &self.outbox {
-            Ok(_) if self.refuses_sends => Err(NotSent::NotOneRole),
-            Ok(outbox) => Ok(outbox),
-            Err(error) => Err(error.clone().into()),
+        if self.refuses_sends {
+            return Err(NotSent::NotOneRole);
+        }
+        match self.outbox.get() {
+            Some(outbox) => Ok(outbox),
+            None => Ok(self.outbox()?),
+        }
+    }
+
+    /// The outbox, or why the channel's name is invalid.
+    pub(crate) fn outbox(&self) -> Result<&Arc<Outbox>, RoleNameError> {
+        let name = self.name.as_ref().map_err(Clone::clone)?;
+        let find = || (self.shared).outbox(name.clone(), Mode::default(), SlowMembers::default());
+        Ok(self.outbox.get_or_init(find))
+    }
+
+    /// The role, unless its multicasts are known to need a flow of their own.
+    pub(crate) fn shareable_role(&self) -> Option<&RoleName> {
+        let is_unbound = |outbox: &Arc<Outbox>| !outbox.is_open() && outbox.has_default_options();
+        let may_share = self.shared.shares_flows() && self.outbox.get().is_none_or(is_unbound);
+        self.role().filter(|_| may_share)
+    }
+
+    fn options(&self) -> (Mode, SlowMembers) {
+        let options = self.outbox.get().map(|own| (own.mode, own.policy));
+        options.unwrap_or_default()
+    }
+
+    /// This channel with another name, mode and policy.
+    fn with(self, name: Result<RoleName, RoleNameError>, options: (Mode, SlowMembers)) -> Self {
+        let outbox = match &name {
+            Ok(name) if options != Default::default() => {
+                OnceLock::from(self.shared.outbox(name.clone(), options.0, options.1))
+            }
+            _ => OnceLock::new(),
+        };
+        Channel {
+            name,
+            outbox,
+            ..self
         }
     }
 
     /// Records that a message in total order got its position this long ago, or that the holders for which it waits read. The default timeouts of the others start again then.
     #[inline]
     pub(crate) fn note_order_advanced(&self, ago: Duration) {
-        if let Ok(outbox) = &self.outbox {
+        if let Ok(outbox) = self.outbox() {
             let now_us = self.shared.clock.now().as_micros();
             let at_us = now_us.saturating_sub(ago.as_micros() as u64);
             outbox
@@ -109,7 +147,7 @@ impl Channel {
     /// The role, if its name is valid.
     #[must_use]
     pub fn role(&self) -> Option<&RoleName> {
-        self.outbox.as_ref().ok().map(|outbox| &outbox.role.name)
+        self.name.as_ref().ok()
     }
 
     /// Lets the name stand for many roles: `user:*` for every role with that prefix, and `*` for every node.
@@ -220,11 +258,9 @@ impl Channel {
     }
 
     fn with_mode(self, change: impl FnOnce(Mode) -> Mode) -> Self {
-        let shared = &self.shared;
-        let outbox = self
-            .outbox
-            .map(|o| shared.outbox(o.role.name.clone(), change(o.mode), o.policy));
-        Channel { outbox, ..self }
+        let (mode, policy) = self.options();
+        let name = self.name.clone();
+        self.with(name, (change(mode), policy))
     }
 
     /// Sets the policy for slow holders; see [`SlowReceivers`].
@@ -233,15 +269,9 @@ impl Channel {
     /// Channels with [`SlowReceivers::Wait`] share one sequence, whatever their deadlines are; those with [`SlowReceivers::Evict`] share one for each `after`.
     #[must_use]
     pub fn slow_receivers(self, slow: SlowReceivers) -> Self {
-        let shared = &self.shared;
-        let outbox = self
-            .outbox
-            .map(|o| shared.outbox(o.role.name.clone(), o.mode, slow.policy()));
-        Channel {
-            slow,
-            outbox,
-            ..self
-        }
+        let (mode, _) = self.options();
+        let name = self.name.clone();
+        Channel { slow, ..self }.with(name, (mode, slow.policy()))
     }
 
     /// Sets how the holder is chosen that gets an [`anycast`](Channel::anycast) or a [`request`](Channel::request).
@@ -543,12 +573,9 @@ impl Channel {
     }
 
     fn scoped(self, place: &Place) -> Self {
-        let shared = &self.shared;
-        let outbox = self.outbox.and_then(|outbox| {
-            let role = outbox.role.name.narrowed(place)?;
-            Ok(shared.outbox(role, outbox.mode, outbox.policy))
-        });
-        let scoped = Channel { outbox, ..self };
+        let name = self.name.clone().and_then(|name| name.narrowed(place));
+        let options = self.options();
+        let scoped = self.with(name, options);
         match scoped.direct {
             Some(_) => scoped.direct(),
             None => scoped,

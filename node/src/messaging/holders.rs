@@ -27,7 +27,7 @@ impl Channel {
     /// # Errors
     /// [`WaitError::Role`] if the role's name is invalid, and [`WaitError::Closed`] if this node is closed.
     pub async fn holders(&self) -> Result<Vec<NodeId>, WaitError> {
-        let outbox = self.outbox.as_ref().map_err(Clone::clone)?;
+        let outbox = self.outbox()?;
         let (done, holders) = oneshot::channel();
         self.shared.submit(Command::Follow {
             role: Arc::clone(&outbox.role),
@@ -45,7 +45,7 @@ impl Channel {
     /// # Errors
     /// [`WaitError::Role`] if the role's name is invalid, and [`WaitError::Closed`] if this node is closed.
     pub fn holder_changes(&self) -> Result<HolderChanges, WaitError> {
-        let outbox = self.outbox.as_ref().map_err(Clone::clone)?;
+        let outbox = self.outbox()?;
         let mut list = outbox.role.follow(&self.shared)?;
         // The current holders have not been reported yet.
         list.mark_changed();
@@ -233,7 +233,7 @@ impl WaitForHolders<'_> {
     }
 
     async fn run(self) -> Result<usize, WaitError> {
-        let outbox = self.channel.outbox.as_ref().map_err(Clone::clone)?;
+        let outbox = self.channel.outbox()?;
         let shared = &self.channel.shared;
         let wait = outbox
             .role

@@ -196,9 +196,13 @@ impl Inbox {
     ///
     /// A pattern subscriber learns from this which role has a [gap](InboxItem::Gap), or has [started](InboxItem::Started), [lagged](InboxItem::Lagged) or [missed](InboxItem::Missed) messages.
     /// It is the inbox's own role or pattern if the item concerns all of its roles.
+    /// It is a pattern too if the item concerns a flow that the roles under that pattern share.
     #[must_use]
     pub fn item_role(&self) -> &RoleName {
-        self.matched.as_ref().unwrap_or(&self.role)
+        match &self.current {
+            Some(current) => current.last_role(),
+            None => self.matched.as_ref().unwrap_or(&self.role),
+        }
     }
 
     /// Waits until the members know that this node holds the role, so that their next multicasts reach this inbox.

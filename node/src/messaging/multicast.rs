@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `outbox.rs` | the messages that wait for the driver |
 //! | `opening.rs` | sending when there is no open flow |
+//! | `sharing.rs` | one flow for the many roles under a pattern |
 //! | `permit.rs` | reserving room in advance, and sending without waiting |
 //! | `slow.rs` | the policies for slow holders |
 //! | `pattern.rs` | sending to all roles that match a pattern |
@@ -21,6 +22,7 @@ pub(crate) mod permit;
 pub(crate) mod receipt;
 pub(crate) mod sequence;
 pub(crate) mod settlement;
+pub(crate) mod sharing;
 pub(crate) mod slow;
 
 use std::future::{Future, IntoFuture};
@@ -41,6 +43,7 @@ use crate::messaging::headers::{Draft, Envelope, Outgoing, header_setters};
 use crate::messaging::large::stream::MulticastStream;
 use crate::messaging::multicast::receipt::Receipt;
 use crate::messaging::multicast::sequence::Sequence;
+use crate::messaging::multicast::sharing::Offer;
 use crate::messaging::on_demand::start_holder;
 use crate::messaging::stall::with_timeout;
 use crate::node::shared::Shared;
@@ -241,7 +244,7 @@ pub struct Multicasting<'a> {
     /// Its place in the outbox's line, during a brief wait.
     place: Option<Turn<'a>>,
     room: Option<WaitForRoom<'a>>,
-    /// The sending of a large payload, or to a pattern.
+    /// The sending of a large payload, to a pattern, or in a shared flow that has no room.
     boxed: Option<SendBoxed<'a>>,
 }
 
@@ -258,6 +261,11 @@ impl Future for Multicasting<'_> {
     #[inline]
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let shared = &self.multicast.channel.shared;
+        if shared.shares_flows()
+            && let Some(sent) = self.poll_shared(cx)
+        {
+            return sent.map(|sent| sent.or_else(|error| self.multicast.on_failure(error)));
+        }
         let sent = match ready!(self.poll_append(cx)) {
             // Copying a receipt from one result to another would slow small messages down.
             Ok(Step::Appended(sequence, seq)) => {
@@ -325,6 +333,36 @@ impl<'a> Multicasting<'a> {
         let headers = self.multicast.checked_headers()?;
         let (sequence, seq) = outbox.append(shared, payload, key, headers, room)?;
         Poll::Ready(Ok(Step::Appended(sequence, seq)))
+    }
+
+    /// Sends the message in a shared flow; `None` if it does not belong in one.
+    #[inline(never)]
+    fn poll_shared(&mut self, cx: &mut Context<'_>) -> Option<Poll<Result<Receipt, SendError>>> {
+        if self.boxed.is_none() {
+            let multicast = &self.multicast;
+            let channel = multicast.channel;
+            let bytes = multicast.payload().ok()?;
+            let headers = multicast.checked_headers().ok()?;
+            let has_begun = self.place.is_some() || self.room.is_some();
+            let is_whole = bytes.len() <= channel.shared.whole_bytes_max();
+            if has_begun || !is_whole || check_key(&multicast.key).is_err() {
+                return None;
+            }
+            match channel.offer_to_shared(bytes, headers) {
+                Ok(Offer::Taken(receipt)) => return Some(Poll::Ready(Ok(receipt))),
+                Ok(Offer::Declined) => return None,
+                Ok(Offer::Busy(_)) => {}
+                Err(why) => return Some(Poll::Ready(Err(why.into()))),
+            }
+            let payload = Payload {
+                bytes: bytes.clone(),
+                headers: headers.clone(),
+            };
+            let timeout = multicast.effective_timeout();
+            let send = sharing::multicast(channel, payload, timeout, !multicast.needs_receiver);
+            self.boxed = Some(Box::pin(send));
+        }
+        Some(self.boxed.as_mut()?.as_mut().poll(cx))
     }
 
     /// Continues to send a payload that is too large to travel in one piece.

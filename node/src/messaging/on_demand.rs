@@ -143,7 +143,7 @@ pub(crate) async fn start_holder(
 /// As [`start_holder`], for a role whose holders may not be followed yet. It does not wait while the role is known to have one.
 pub(crate) async fn ensure_holder(shared: &Arc<Shared>, role: RoleName) {
     let channel = Channel::new(Arc::clone(shared), Ok(role));
-    let Ok(outbox) = &channel.outbox else { return };
+    let Ok(outbox) = channel.outbox() else { return };
     if outbox.role.callable().is_some() || channel.holders().await.is_ok() {
         start_holder(shared, &outbox.role, None).await;
     }

@@ -47,6 +47,7 @@ mod mesh;
 mod observers;
 mod opening;
 mod shared_calls;
+mod sharing;
 mod shutdown;
 mod stuck;
 pub(crate) mod vitals;
@@ -422,6 +423,7 @@ impl Driver {
             }
             // Flows that became writable send again, which may produce more outputs.
             if !self.send_writable()
+                && !self.review_successors()
                 && !self.request_acks()
                 && !self.rotate_flows()
                 && !self.review_calls()
@@ -491,6 +493,7 @@ impl Driver {
             Event::Holders(role) => {
                 self.inboxes.shared_calls.is_review_due = true;
                 self.on_holders(&role);
+                self.update_sharing(&role);
             }
             Event::Answered {
                 call,
@@ -502,7 +505,10 @@ impl Driver {
                 self.on_answered(call, node, answer, headers, last);
             }
             Event::Writable(flow) => self.flows.writable(flow),
-            Event::FlowsClosed(_) => self.blocked.has_room = true,
+            Event::FlowsClosed(_) => {
+                self.blocked.has_room = true;
+                self.begin_sharing();
+            }
             Event::Announced(version) => self.inboxes.on_announced(version),
             Event::BarrierEnded { is_complete } => self.on_barrier_ended(is_complete),
             Event::LargeRefused { flow, node } => self.uploads.refused(flow, node),
@@ -520,7 +526,10 @@ impl Driver {
             }
             Event::Overtaken { flow, .. } if flow.is_large() => self.uploads.overtaken(flow),
             Event::Overtaken { flow, upto } => self.flows.overtaken(flow, upto),
-            Event::Settled { flow, upto } => self.flows.settled(flow, upto),
+            Event::Settled { flow, upto } => {
+                self.flows.settled(flow, upto);
+                self.note_arrived(flow);
+            }
             Event::Lost {
                 flow,
                 node,

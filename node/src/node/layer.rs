@@ -184,7 +184,7 @@ impl Channel {
 
     /// The holders that take requests, without pattern subscribers.
     pub(crate) async fn callable(&self) -> Vec<NodeId> {
-        match (self.holders().await, &self.outbox) {
+        match (self.holders().await, self.outbox()) {
             (Ok(_), Ok(outbox)) => outbox.role.callable_nodes(),
             _ => Vec::new(),
         }
@@ -192,7 +192,7 @@ impl Channel {
 
     /// Where this node's ordered messages to the role wait for each other.
     pub(crate) fn ordered_line(&self) -> Result<&Line, RoleNameError> {
-        let outbox = self.outbox.as_ref().map_err(Clone::clone)?;
+        let outbox = self.outbox()?;
         Ok(&outbox.role.ordered_line)
     }
 
@@ -202,7 +202,7 @@ impl Channel {
         timeout: Duration,
         send: impl Future<Output = Result<T, E>>,
     ) -> Option<Result<T, E>> {
-        let ordered_at_us = &self.outbox.as_ref().ok()?.role.ordered_at_us;
+        let ordered_at_us = &self.outbox().ok()?.role.ordered_at_us;
         let clock = &self.shared.clock;
         let mut send = pin!(send);
         let mut since = clock.now();
@@ -224,7 +224,7 @@ impl Channel {
 
     /// The channel's role, or why its name is invalid.
     pub(crate) fn checked_role(&self) -> Result<RoleName, RoleNameError> {
-        let outbox = self.outbox.as_ref().map_err(Clone::clone)?;
+        let outbox = self.outbox()?;
         Ok(outbox.role.name.clone())
     }
 }

@@ -41,11 +41,15 @@ impl Restrictions {
     /// Refuses a message that other nodes would refuse.
     #[inline]
     pub(crate) fn check_sending(&self, role: &RoleName) -> Result<(), NotSent> {
-        if self.is_unrestricted || self.state.lock().own.send_to(role) {
+        if self.may_send_to(role) {
             Ok(())
         } else {
             Err(self.forbidden(Right::Send, role).into())
         }
+    }
+
+    pub(crate) fn may_send_to(&self, role: &RoleName) -> bool {
+        self.is_unrestricted || self.state.lock().own.send_to(role)
     }
 
     /// Refuses a registration that other nodes would ignore.

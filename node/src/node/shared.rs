@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rolecast_membership::{Epoch, NodeId, Record};
 use rolecast_protocol::Limits;
+use tokio::sync::Notify;
 
 use self::calls::CallBudget;
 pub(crate) use self::calls::CallPermit;
@@ -53,6 +54,9 @@ pub(crate) struct Shared {
     pub(crate) clock: Clock,
     queue: Mutex<WorkQueue>,
     registry: Mutex<Registry>,
+    shares_flows: AtomicBool,
+    /// Wakes the senders that wait for a shared flow, whose roles may have got other receivers.
+    pub(crate) registrations_changed: Notify,
     calls: CallBudget,
     executor: Executor,
     lifecycle: Lifecycle,
@@ -91,6 +95,8 @@ impl Shared {
             clock,
             queue: Mutex::default(),
             registry: Mutex::default(),
+            shares_flows: AtomicBool::new(false),
+            registrations_changed: Notify::new(),
             calls: CallBudget::new(identity.epoch),
             executor: Executor::default(),
             lifecycle: Lifecycle::default(),

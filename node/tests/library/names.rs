@@ -57,8 +57,9 @@ async fn order_and_receipts_outlast_the_end_of_a_flow() {
         }
         let after = first.try_send("after").unwrap();
         let (got, _inbox) = reading.await.unwrap();
+        assert_ne!(got[0].flow(), got[1].flow());
         for (receipt, message) in [before, after].iter().zip(&got) {
-            assert_eq!(receipt.seq().0, 1, "each is the first of its flow");
+            assert_eq!(receipt.role(), message.role());
             assert_eq!(receipt.id().await, Some(message.id()));
             assert_eq!(
                 receipt.acked().await.unwrap().acknowledged_by,

@@ -29,6 +29,8 @@ pub(super) struct Absent {
     members: BTreeMap<NodeId, Absence>,
     /// A time at or after the last send to each role.
     sent: BTreeMap<RoleName, Time>,
+    /// The same for the shared flows among those roles, by their patterns. They carry roles that an absent member may hold.
+    sent_under: BTreeMap<RoleName, Time>,
     /// A time at or after the last send to any role for which `sent` had no room.
     sent_to_others: Option<Time>,
     /// Until when this node catches up on the registrations that it has missed while it was out of touch.
@@ -59,6 +61,7 @@ impl Absent {
             uninformed_since: Some(now),
             members: BTreeMap::new(),
             sent: BTreeMap::new(),
+            sent_under: BTreeMap::new(),
             sent_to_others: None,
             catches_up_until: Time::ZERO,
             arrivals: VecDeque::new(),
@@ -78,9 +81,22 @@ impl Absent {
             // The latest time stands in for all forgotten roles, which can cause a false report but hides no loss.
             self.sent_to_others = self.sent.values().copied().max();
             self.sent.clear();
+            self.sent_under.clear();
         }
         // Further sends within this period are not noted, so the time has to cover them.
         self.sent.insert(role.clone(), now + SEND_NOTED_FOR);
+        if let Some(pattern) = role.shared_by() {
+            self.sent_under.insert(pattern, now + SEND_NOTED_FOR);
+        }
+    }
+
+    /// The last send in a shared flow that may have been meant for a registered name too. Such a flow reaches no inbox of a narrower name.
+    fn sent_beside(&self, registered: &RoleName) -> Option<(Option<RoleName>, Time)> {
+        let name = registered.observed().unwrap_or_else(|| registered.clone());
+        let flows = name.patterns_in(&self.sent_under);
+        let wider = flows.filter(|(pattern, _)| **pattern != name);
+        let at = wider.map(|(_, at)| *at).max()?;
+        Some((Some(name.alone()), at))
     }
 
     fn note_arrival(&mut self, now: Time, node: NodeId) {
@@ -115,6 +131,8 @@ impl Absent {
     fn sent_before<'a>(&self, names: impl Iterator<Item = &'a RoleName>) -> Missed {
         let mut missed = Vec::new();
         for name in names {
+            let beside = self.sent_beside(name);
+            missed.extend(beside.map(|(role, at)| (role, before_announcement(at))));
             let name = name.observed().unwrap_or_else(|| name.clone());
             let mut add = |(role, at): (&RoleName, &Time)| {
                 // The frame cannot name a pattern, so one stands for all roles.
@@ -227,14 +245,17 @@ impl Engine {
         let mut missed = self.absent.sent_before(receivers.into_iter());
         // What has reached the member for an earlier registration has reached all its inboxes but the observers.
         let was_received = |role: &RoleName| {
-            self.cx.group.record_of(node).is_some_and(|record| {
-                let exact = record.roles.get_key_value(role).map(|(name, _)| name);
-                let patterns = role.patterns_in(&record.roles).map(|(name, _)| name);
-                exact
-                    .into_iter()
-                    .chain(patterns)
-                    .any(|name| !names.contains(name))
-            })
+            let record = self.cx.group.record_of(node);
+            record
+                .filter(|_| role.alone_in().is_none())
+                .is_some_and(|record| {
+                    let exact = record.roles.get_key_value(role).map(|(name, _)| name);
+                    let patterns = role.patterns_in(&record.roles).map(|(name, _)| name);
+                    exact
+                        .into_iter()
+                        .chain(patterns)
+                        .any(|name| !names.contains(name))
+                })
         };
         missed.retain(|(role, _)| !role.as_ref().is_some_and(was_received));
         for (role, at) in self.absent.sent_before(observers.into_iter()) {
@@ -298,12 +319,18 @@ impl Engine {
             let others = self.absent.sent_to_others.filter(|at| *at > since);
             let latest = known.map_or(ALL_KNOWN, |absence| absence.known);
             let record = self.cx.group.record_of(node).into_iter();
+            let names = record.clone().flat_map(|own| own.roles.keys());
+            // A registration that this node has known all the time had flows of its own.
+            let was_unknown = known.is_none() || latest != ALL_KNOWN;
+            let names = names.filter(|_| was_unknown);
+            let beside = names.filter_map(|name| self.absent.sent_beside(name));
             let new = self
                 .absent
                 .sent_before(record.flat_map(|own| names_after(own, latest)));
             let missed = new
                 .into_iter()
                 .chain(missed)
+                .chain(beside.filter(|(_, at)| *at > since))
                 .chain(others.map(|at| (None, at)));
             let missed = latest_of_each_role(missed);
             if known.is_none() && missed.is_empty() {
@@ -399,7 +426,7 @@ impl Engine {
     }
 
     /// A peer last sent to a role, or to any role, so long ago without this node.
-    /// If `role` is the name of a role's observers, the report concerns only them.
+    /// If `role` is the name of a role's observers, the report concerns only them, and likewise for a name that stands [alone](RoleName::alone).
     pub(super) fn on_passed_over(
         &mut self,
         origin: Origin,
@@ -420,7 +447,9 @@ impl Engine {
         };
         let group = &self.cx.group;
         let observed = role.and_then(RoleName::observed);
-        let role = observed.as_ref().or(role);
+        let stem = role.and_then(RoleName::alone_in);
+        let alone = role.filter(|_| stem.is_some());
+        let role = observed.as_ref().or(stem.as_ref()).or(role);
         let inboxes = match role {
             Some(role) if observed.is_some() => group.own_observers(role),
             Some(role) => [group.inboxes_for(role), group.own_observers(role)].concat(),
@@ -431,6 +460,7 @@ impl Engine {
             let inbox = &group.inboxes[id];
             let name = inbox.role.observed().unwrap_or_else(|| inbox.role.clone());
             inbox.kind != InboxKind::Calls
+                && alone.is_none_or(|alone| name.alone() == *alone)
                 && (had_joined && now.since(inbox.opened) >= ago
                     || inbox.announced.is_some_and(has_left_sender_out))
                 && !name.as_str().starts_with(INTERNAL_PREFIX)

@@ -81,6 +81,24 @@ impl Engine {
         accepted
     }
 
+    /// As [`Engine::multicast`], even if the window is full.
+    ///
+    /// Members tolerate `Limits::payload_bytes_max` beyond the window, until the flow is writable again.
+    ///
+    /// # Errors
+    /// [`MulticastError`]: nothing was sent and no number was taken.
+    pub fn multicast_beyond_window(
+        &mut self,
+        now: Time,
+        flow: FlowId,
+        batch: Batch,
+    ) -> Result<Accepted, MulticastError> {
+        self.cx.links.now = now;
+        let accepted = self.queue_batch(now, flow, batch);
+        self.finish_step(now);
+        accepted
+    }
+
     /// The member that blocks a flow, if any: it has the lowest acknowledgement, or too many bytes are in flight to it.
     #[must_use]
     pub fn slowest(&self, flow: FlowId) -> Option<NodeId> {
@@ -369,6 +387,18 @@ impl Engine {
         id: FlowId,
         batch: Batch,
     ) -> Result<Accepted, MulticastError> {
+        self.cx.links.now = now;
+        (self.sender).check_room(&mut self.cx, now, id, batch.len_bytes())?;
+        self.queue_batch(now, id, batch)
+    }
+
+    #[inline]
+    fn queue_batch(
+        &mut self,
+        now: Time,
+        id: FlowId,
+        batch: Batch,
+    ) -> Result<Accepted, MulticastError> {
         let Engine {
             cx,
             sender,
@@ -378,8 +408,6 @@ impl Engine {
             absent,
             ..
         } = self;
-        cx.links.now = now;
-        sender.check_room(cx, now, id, batch.len_bytes())?;
         sender.check_holders(id)?;
         if !batch.has_requests()
             && let Some(flow) = sender.flows.get_mut(&id)

@@ -156,6 +156,23 @@ impl Engine {
         self.cx.group.holder_count(role)
     }
 
+    /// The roles and patterns that any node holds or observes.
+    pub fn registered_names(&self) -> impl Iterator<Item = &RoleName> {
+        self.cx.group.names()
+    }
+
+    /// Whether any node holds this very role or pattern; `None` if none observes it either.
+    #[must_use]
+    pub fn is_name_held(&self, name: &RoleName) -> Option<bool> {
+        self.cx.group.is_name_held(name)
+    }
+
+    /// The message up to which all members have a flow, whether or not their programs have taken it; `None` if the flow has ended.
+    #[must_use]
+    pub fn arrived_upto(&self, flow: FlowId) -> Option<Seq> {
+        Some(Seq(self.sender.flows.get(&flow)?.stability()))
+    }
+
     /// As [`Engine::holders`], with the incarnation and the registration in which each node holds the role.
     #[must_use]
     pub fn registrations(&self, role: &RoleName) -> Vec<Holder> {

@@ -4,13 +4,14 @@
 //! A receiver forwards the batch unchanged, and an inbox splits it into messages again.
 //! Each message is a varint `length << 1 | is_request`, then a varint call number if it is a request, then the payload.
 //! No call has the number 0: it marks a note from engine to engine, which is alone in its batch.
+//! In a shared flow, a payload begins with the length of its role's name, in one byte, and that name.
 //! Headers travel in the frame's head: those of each message, followed by an empty line, up to the last message that has any.
 //! Consecutive messages often have the same headers. These travel once, followed by a line `=` for each repetition, and share their memory.
 
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
-use rolecast_membership::Time;
+use rolecast_membership::{RoleName, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::api::headers::Headers;
@@ -421,6 +422,19 @@ impl Batch {
         calls.flatten()
     }
 
+    /// The roles of the messages, in the flow that the roles under this pattern share; `None` if a message names no such role.
+    #[must_use]
+    pub fn roles(&self, pattern: &RoleName) -> Option<Box<[RoleName]>> {
+        let mut roles = Vec::with_capacity(self.count as usize);
+        for message in self.clone().into_messages() {
+            let (&length, rest) = message.payload.split_first()?;
+            let name = str::from_utf8(rest.get(..length.into())?).ok()?;
+            let role = RoleName::exact(name).ok();
+            roles.push(role.filter(|role| pattern.subscribes_to(role))?);
+        }
+        Some(roles.into())
+    }
+
     /// The batch's size on the wire, without the frame's head.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
@@ -483,17 +497,33 @@ impl BatchBuilder {
     /// Appends a message, copying its payload.
     #[inline(always)]
     pub fn push(&mut self, payload: &[u8], call: Option<CallId>) {
+        self.begin(payload.len(), call);
+        self.body.extend_from_slice(payload);
+    }
+
+    /// Appends the prefix of a message, whose payload has to follow.
+    #[inline(always)]
+    fn begin(&mut self, payload_bytes: usize, call: Option<CallId>) {
         if self.count == 0 {
             // One allocation instead of a series of ever larger ones.
             self.body
-                .reserve(self.expected.max(payload.len() + PREFIX_BYTES_MAX));
+                .reserve(self.expected.max(payload_bytes + PREFIX_BYTES_MAX));
         }
-        write_prefix(payload.len(), call, |byte| {
+        write_prefix(payload_bytes, call, |byte| {
             self.body.extend_from_slice(&[byte]);
         });
-        self.body.extend_from_slice(payload);
         self.count += 1;
         self.has_requests |= call.is_some();
+    }
+
+    /// Appends a message of a shared flow, copying its payload.
+    pub fn push_named(&mut self, role: &RoleName, payload: &[u8]) {
+        let name = role.as_str().as_bytes();
+        let length = u8::try_from(name.len()).expect("a role without a scope has a short name");
+        self.begin(1 + name.len() + payload.len(), None);
+        self.body.extend_from_slice(&[length]);
+        self.body.extend_from_slice(name);
+        self.body.extend_from_slice(payload);
     }
 
     /// Appends a message with a key; an empty key means none.

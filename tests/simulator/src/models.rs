@@ -48,6 +48,8 @@ mod receivers;
 #[cfg(feature = "models")]
 mod runner;
 #[cfg(feature = "models")]
+mod sharing;
+#[cfg(feature = "models")]
 #[doc(hidden)]
 pub mod store;
 #[cfg(feature = "models")]
@@ -82,6 +84,7 @@ pub enum Model {
     Fairness,
     Receivers,
     ManyNames,
+    SharedFlows,
     Ordered,
     Views,
     Leaders,
@@ -112,7 +115,7 @@ pub fn ensure_built() -> Result<(), NotBuilt> {
 
 impl Model {
     /// Every model, in the order in which the command lists and sweeps them.
-    pub const ALL: [Model; 20] = [
+    pub const ALL: [Model; 21] = [
         Model::Programs,
         Model::Uploads,
         Model::Gateway,
@@ -130,6 +133,7 @@ impl Model {
         Model::Fairness,
         Model::Receivers,
         Model::ManyNames,
+        Model::SharedFlows,
         Model::Ordered,
         Model::Views,
         Model::Leaders,
@@ -162,6 +166,7 @@ impl Model {
             Model::Fairness => "fairness",
             Model::Receivers => "receivers",
             Model::ManyNames => "many-names",
+            Model::SharedFlows => "shared-flows",
             Model::Ordered => "ordered",
             Model::Views => "views",
             Model::Leaders => "leaders",
@@ -196,6 +201,9 @@ impl Model {
             Model::Receivers => "Receivers are slow, stall or get stuck, under each policy.",
             Model::ManyNames => {
                 "Pattern subscribers stall with unread messages in thousands of roles."
+            }
+            Model::SharedFlows => {
+                "Roles enter and leave shared flows, while their sender is cut off or crashes."
             }
             Model::Ordered => "Receivers of messages in total order are slow, stall or get stuck.",
             Model::Views => {

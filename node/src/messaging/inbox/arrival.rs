@@ -36,7 +36,7 @@ pub(crate) enum Arrival {
     Missed(Range<u64>),
     /// A node has sent messages without the inbox.
     PassedOver(Gap),
-    /// An arrival in the inbox of a pattern, with the role that it concerns.
+    /// An arrival in the inbox of a pattern, with the role that it concerns, or the pattern of its shared flow.
     Match(RoleName, Box<Arrival>),
     /// A relay waits until it has taken all earlier arrivals.
     Marker(oneshot::Sender<()>),

@@ -45,7 +45,16 @@ impl Sequence {
 
     fn of_arrival(role: &RoleName, arrival: &Arrival) -> Vec<Self> {
         match arrival {
-            Arrival::Match(role, arrival) => Self::of_arrival(role, arrival),
+            Arrival::Match(role, arrival) => {
+                let mut sequences = Self::of_arrival(role, arrival);
+                if let Arrival::Delivery(Delivery::Messages { origin, batch, .. }) = &**arrival
+                    && role.is_pattern()
+                {
+                    let roles = batch.roles(role).into_iter().flatten();
+                    sequences.extend(roles.map(|role| Sequence::From(role, origin.node)));
+                }
+                sequences
+            }
             Arrival::Large(Announced {
                 origin, is_causal, ..
             })

@@ -49,6 +49,8 @@ pub(crate) struct Source {
     origin: Origin,
     addressing: Addressing,
     role: RoleName,
+    /// In a shared flow, the role of each message from `first` on.
+    pub(super) roles: Option<Box<[RoleName]>>,
     /// The headers of the messages from `first` on, up to the last one that has any.
     headers: Option<Arc<[Headers]>>,
     first: Seq,
@@ -102,6 +104,17 @@ impl Source {
         &self.role
     }
 
+    /// The role of the message at this position.
+    #[inline]
+    pub(super) fn role_of(&self, seq: Option<Seq>) -> &RoleName {
+        let own = self
+            .roles
+            .as_ref()
+            .zip(seq)
+            .and_then(|(roles, seq)| roles.get(seq.0.checked_sub(self.first.0)? as usize));
+        own.unwrap_or(&self.role)
+    }
+
     pub(crate) fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
@@ -117,6 +130,7 @@ impl Source {
             origin,
             addressing,
             role: role.clone(),
+            roles: None,
             headers: None,
             first: Seq(0),
             deadline: None,
@@ -208,7 +222,7 @@ impl Message {
     /// The role that it was sent to, also in the inbox of a pattern.
     #[must_use]
     pub fn role(&self) -> &RoleName {
-        &self.source.role
+        self.source.role_of(self.seq)
     }
 
     /// The message's id, which is the same at its sender.
@@ -237,7 +251,7 @@ impl Message {
     /// The flow to which it belongs, which gaps name too; `None` if it was sent to this holder alone.
     ///
     /// Multicasts of one origin to one role are in different flows if they are sent with different settings, such as another order, or to one site only.
-    /// Each flow has positions from 1.
+    /// Each flow has positions from 1. The roles of a sender that uses thousands of them may share a flow.
     #[must_use]
     pub fn flow(&self) -> Option<FlowId> {
         self.source.flow()

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::{
     BatchMessage, Delivery, Headers, LastTaken, Messages, Origin, Refusal, ReplyTo, Seq, Ticket,
@@ -43,10 +43,18 @@ impl CurrentBatch {
         })
     }
 
+    /// The role of the message that was taken last.
+    pub(super) fn last_role(&self) -> &RoleName {
+        self.source.role_of(Some(Seq(self.next.0 - 1)))
+    }
+
     #[inline]
     fn next(&mut self) -> Option<Message> {
-        let BatchMessage { payload, call } = self.messages.next()?;
+        let BatchMessage { mut payload, call } = self.messages.next()?;
         let seq = self.next;
+        if self.source.roles.is_some() {
+            payload.advance(1 + self.source.role_of(Some(seq)).as_str().len());
+        }
         self.next.0 += 1;
         Some(Message {
             payload,
@@ -76,6 +84,9 @@ impl Inbox {
         let message = current.next();
         if current.messages.len() == 0 {
             let ticket = current.ticket;
+            if current.source.roles.is_some() {
+                self.matched = Some(current.last_role().clone());
+            }
             self.current = None;
             self.acknowledge(ticket);
         }
@@ -120,7 +131,11 @@ impl Inbox {
                 ..
             }) => {
                 let addressing = Addressing::ToAll(flow);
-                let source = self.source(origin, addressing, first, batch.headers().cloned());
+                let mut source = self.source(origin, addressing, first, batch.headers().cloned());
+                // Only the messages of a shared flow come with a pattern for their role.
+                if let Some(pattern) = self.matched.as_ref().filter(|role| role.is_pattern()) {
+                    source.roles = batch.roles(pattern);
+                }
                 let source = Arc::new(source.with_deadline(batch.deadline()));
                 let messages = batch.into_messages();
                 self.current = Some(CurrentBatch {

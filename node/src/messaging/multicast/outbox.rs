@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard, Weak};
 
 use bytes::Bytes;
-use rolecast_membership::NodeId;
+use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::{
     BATCH_BYTES_FULL, Batch, BatchBuilder, FlowId, Headers, LARGE_OPEN_MAX, Mode, SINGLE_BYTES_MIN,
     Seq, SlowMembers,
@@ -128,6 +128,16 @@ impl Outbox {
         self.open.load(Ordering::Acquire)
     }
 
+    pub(crate) fn has_default_options(&self) -> bool {
+        self.mode == Mode::default() && self.policy == SlowMembers::default()
+    }
+
+    /// Whether it has a flow or is about to get one.
+    pub(crate) fn needs_flow(&self) -> bool {
+        let buffered = self.buffered.lock();
+        buffered.scheduled || !matches!(buffered.stage, Stage::Unchecked | Stage::Idle)
+    }
+
     pub(crate) fn stage(&self) -> Stage {
         self.buffered.lock().stage.clone()
     }
@@ -220,12 +230,26 @@ impl Outbox {
                 Some(key) => buffered.builder.push_keyed(payload, key.clone()),
                 None => buffered.builder.push(payload, None),
             }
-            buffered.builder.set_headers(headers);
-            buffered.builder_cost += room.num_permits();
-            if buffered.builder.len_bytes() >= BATCH_BYTES_FULL {
-                buffered.seal();
-            }
+            buffered.end_message(headers, room.num_permits());
         }
+        Ok(self.appended(shared, buffered, room))
+    }
+
+    /// Appends a message of this role to a shared flow, in which there is room for it.
+    pub(crate) fn append_named(
+        self: &Arc<Self>,
+        shared: &Shared,
+        role: &RoleName,
+        payload: &Bytes,
+        headers: &Headers,
+        room: SemaphorePermit<'_>,
+    ) -> Result<(Arc<Sequence>, Seq), NotSent> {
+        let mut buffered = self.buffered.lock();
+        if let Some(why) = &buffered.refused {
+            return Err(why.clone());
+        }
+        buffered.builder.push_named(role, payload);
+        buffered.end_message(headers, room.num_permits());
         Ok(self.appended(shared, buffered, room))
     }
 
@@ -469,6 +493,16 @@ impl Drop for LargeWaiter<'_> {
 }
 
 impl Buffered {
+    /// Completes the message that the builder got last.
+    #[inline(always)]
+    fn end_message(&mut self, headers: &Headers, cost: usize) {
+        self.builder.set_headers(headers);
+        self.builder_cost += cost;
+        if self.builder.len_bytes() >= BATCH_BYTES_FULL {
+            self.seal();
+        }
+    }
+
     /// Closes the batch that is being built.
     fn seal(&mut self) {
         if let Some(entry) = self.take_batch() {

@@ -10,6 +10,7 @@ use tokio::sync::SemaphorePermit;
 
 use super::opening::{Stage, check_allowed, open_soon};
 use super::receipt::Receipt;
+use super::sharing::Offer;
 use super::slow::TrySendError;
 use super::{awaits_start, check_holders, check_key, reserve};
 use crate::error::{NotSent, SendError};
@@ -81,10 +82,9 @@ impl Permit<'_> {
         if bytes > max {
             return Err(NotSent::TooLarge { bytes, max }.into());
         }
-        let Channel { shared, outbox, .. } = self.channel;
-        let outbox = outbox
-            .as_ref()
-            .expect("nothing is reserved where the name is invalid");
+        let shared = &self.channel.shared;
+        let outbox = self.channel.outbox();
+        let outbox = outbox.expect("nothing is reserved where the name is invalid");
         Ok(outbox.push(shared, &payload, &key, &NO_HEADERS, self.room)?)
     }
 }
@@ -181,9 +181,19 @@ impl Channel {
             why,
             payload: payload.clone(),
         };
-        let outbox = self.destination().map_err(not_sent)?;
         check_key(&key).map_err(not_sent)?;
         check_whole(self, payload.len()).map_err(not_sent)?;
+        if self.shared.shares_flows() {
+            match (self.offer_to_shared(&payload, &NO_HEADERS)).map_err(not_sent)? {
+                Offer::Taken(receipt) => return Ok(receipt),
+                Offer::Busy(outbox) if outbox.is_open() => {
+                    let slowest = outbox.slowest();
+                    return Err(TrySendError::Full { slowest, payload });
+                }
+                Offer::Busy(_) | Offer::Declined => {}
+            }
+        }
+        let outbox = self.destination().map_err(not_sent)?;
         if !outbox.is_open() {
             check_allowed(&self.shared, outbox).map_err(not_sent)?;
             match outbox.stage() {
@@ -227,7 +237,8 @@ impl Channel {
     /// `None` as long as there is room.
     #[must_use]
     pub fn slowest(&self) -> Option<NodeId> {
-        let outbox = self.outbox.as_ref().ok()?;
+        let shared = self.shared_outbox();
+        let outbox = shared.as_ref().or_else(|| self.outbox().ok())?;
         match outbox.stage() {
             Stage::Blocked(OpenFlowError::Full { node, .. }) => Some(node),
             _ => outbox.slowest(),

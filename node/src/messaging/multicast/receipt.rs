@@ -57,6 +57,8 @@ pub struct Receipt {
     pub(crate) upload: Option<Arc<Upload>>,
     /// The receipts of the other roles, if the message went to a pattern.
     pub(crate) others: Option<Arc<[Receipt]>>,
+    /// The message's role, if it travels in a shared flow.
+    pub(crate) role: Option<RoleName>,
 }
 
 impl Receipt {
@@ -67,6 +69,7 @@ impl Receipt {
             seq,
             upload: None,
             others: None,
+            role: None,
         }
     }
 
@@ -74,8 +77,7 @@ impl Receipt {
     pub(crate) fn for_nobody(channel: &Channel, error: SendError) -> Result<Self, SendError> {
         channel.shared.excuse_no_receiver(error)?;
         let outbox = channel
-            .outbox
-            .as_ref()
+            .outbox()
             .expect("a role without a holder has a valid name");
         channel.shared.note_unheard(&outbox.role);
         Ok(Receipt::new(&channel.shared, outbox.sequence(), Seq(0)))
@@ -88,7 +90,7 @@ impl Receipt {
     /// The role that the message was sent to.
     #[must_use]
     pub fn role(&self) -> &RoleName {
-        &self.sequence.role.name
+        self.role.as_ref().unwrap_or(&self.sequence.role.name)
     }
 
     /// The node that sent it: this one.

@@ -7,20 +7,23 @@ use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::{Accepted, Batch, Engine, FlowId, FlowTable, MulticastError, Seq};
 
 use super::Driver;
+use super::sharing::Successor;
 use crate::error::NotSent;
 use crate::messaging::large::upload::Announcement;
 use crate::messaging::multicast::receipt::HolderOutcome;
 use crate::messaging::multicast::sequence::Sequence;
 use crate::messaging::multicast::settlement::{Addressees, MemberCount};
 use crate::messaging::multicast::{Content, Outbox, OutboxEntry, QueuedRequestAll};
+use crate::node::shared::Shared;
 use crate::node::simulation::Sight;
 
 /// The flows that are open.
 #[derive(Default)]
 pub(super) struct Flows {
     flows: FlowTable<Flow>,
-    /// Flows for which the engine has no room.
+    /// Flows for which the engine has no room, and the successors.
     full: BTreeSet<FlowId>,
+    pub(super) successors: Vec<Successor>,
     /// Flows that take batches again.
     writable: BTreeSet<FlowId>,
     /// Sequences for which the program follows each holder's acknowledgements.
@@ -41,6 +44,10 @@ struct Flow {
     /// The last message, by the outbox's numbers, whose acknowledgement the members were asked for.
     asked: Seq,
     skipped: Skipped,
+    /// The pattern whose roles share the flow, if any do.
+    pattern: Option<RoleName>,
+    /// The room of the messages that were sent beyond the window. It returns when the flow is writable.
+    overrun_cost: usize,
 }
 
 /// Sequence numbers that the outbox assigned and the engine did not: cancelled requests to all, and refused messages.
@@ -63,18 +70,30 @@ impl Flows {
             last: Seq(0),
             asked: Seq(0),
             skipped: Skipped::default(),
+            pattern: outbox.role.name.shared_by(),
+            overrun_cost: 0,
         };
         self.flows.insert(id, flow);
     }
 
     /// Ends a flow, unless messages wait for it; returns whether it did.
-    pub(super) fn end_if_idle(&mut self, id: FlowId) -> bool {
-        let ends = |flow: &Flow| flow.entries.is_empty() && flow.outbox.end_sequence();
-        let has_ended = self.flows.get(&id).is_some_and(ends);
+    pub(super) fn end_if_idle(&mut self, shared: &Shared, id: FlowId) -> bool {
+        let ends = |flow: &Flow| flow.entries.is_empty() && flow.end(shared);
+        let has_ended = !self.full.contains(&id) && self.flows.get(&id).is_some_and(ends);
         if has_ended {
             self.flows.remove(&id);
         }
         has_ended
+    }
+
+    /// Lets a flow send nothing until it is [writable](Self::writable).
+    pub(super) fn hold_back(&mut self, flow: FlowId) {
+        self.full.insert(flow);
+    }
+
+    /// The pattern whose roles share a flow.
+    pub(super) fn pattern_of(&self, id: FlowId) -> Option<&RoleName> {
+        self.flows.get(&id)?.pattern.as_ref()
     }
 
     pub(super) fn writable(&mut self, flow: FlowId) {
@@ -179,6 +198,9 @@ impl Flows {
         let flow = self.flows.get_mut(&id)?;
         if self.full.remove(&id) {
             flow.outbox.set_slowest(None);
+            if flow.overrun_cost > 0 {
+                flow.outbox.release(std::mem::take(&mut flow.overrun_cost));
+            }
         }
         let entry = flow.entries.pop_front();
         if entry.is_none() {
@@ -217,9 +239,10 @@ impl Flows {
         }
     }
 
-    /// Whether everything that was taken out of the outboxes has been taken by the engine.
+    /// Whether the engine has taken all that the open flows were given.
     pub(super) fn is_empty(&self) -> bool {
         self.flows.values().all(|flow| flow.entries.is_empty())
+            && !self.blocked_outboxes().any(Outbox::has_messages)
     }
 }
 
@@ -243,9 +266,27 @@ impl Skipped {
 }
 
 impl Flow {
-    /// Records that the engine has accepted an entry.
+    /// Ends the sequence of the outbox, unless messages wait there; returns whether it did.
+    fn end(&self, shared: &Shared) -> bool {
+        let Some(pattern) = &self.pattern else {
+            return self.outbox.end_sequence();
+        };
+        // The lock keeps the senders from appending between these steps.
+        let mut sharing = shared.sharing();
+        let has_ended = self.outbox.end_sequence();
+        if has_ended {
+            sharing.end(pattern);
+        }
+        has_ended
+    }
+
+    /// Records that the engine has accepted an entry, and releases its room.
     fn taken(&mut self, id: FlowId, cost: usize, accepted: &Accepted, engine: &Engine) {
         self.outbox.release(cost);
+        self.sent(id, accepted, engine);
+    }
+
+    fn sent(&mut self, id: FlowId, accepted: &Accepted, engine: &Engine) {
         self.last = accepted.last;
         let first = self.skipped.to_outbox_seq(accepted.first);
         let own = engine.is_holder(&self.outbox.role.name);
@@ -370,6 +411,46 @@ impl Driver {
         }
     }
 
+    /// Sends the messages of a shared flow up to `last` although its window is full; returns whether there were any.
+    ///
+    /// Their room stays in use, so the flow exceeds its window by one outbox at most.
+    pub(super) fn overrun_window(&mut self, id: FlowId, last: Seq) -> bool {
+        let is_full = self.flows.full.contains(&id);
+        let flow = self.flows.flows.get_mut(&id);
+        let Some(flow) = flow.filter(|flow| is_full && flow.last < last) else {
+            return false;
+        };
+        flow.outbox.take(&mut flow.entries);
+        let entries = std::mem::take(&mut flow.entries);
+        let has_any = !entries.is_empty();
+        for OutboxEntry { content, cost } in entries {
+            let Content::Batch(batch) = content else {
+                unreachable!("a shared flow has only plain messages");
+            };
+            self.witnessed.saw(&self.engine, || Sight::Asks);
+            let accepted = (self.engine).multicast_beyond_window(self.now, id, batch.clone());
+            let accepted = accepted.expect("the flow is open, and needs no number of holders");
+            self.on_batch_sent(id, &accepted, &batch).overrun_cost += cost;
+        }
+        has_any
+    }
+
+    #[inline]
+    fn on_batch_sent(&mut self, id: FlowId, accepted: &Accepted, batch: &Batch) -> &mut Flow {
+        let flow = self.flows.flows.get_mut(&id);
+        let flow = flow.expect("the engine accepts batches only in open flows");
+        flow.sent(id, accepted, &self.engine);
+        if flow.sequence.awaited() > flow.asked {
+            self.flows.awaited.push(id);
+        }
+        let sight = || flow.accepted(id, accepted, batch);
+        self.witnessed.saw(&self.engine, sight);
+        let role = Some(&flow.outbox.role.name);
+        self.counters.messages_sent.add(role, batch.count().into());
+        self.counters.bytes_sent.increment(batch.len_bytes() as u64);
+        flow
+    }
+
     /// Records the slowest holder of each full flow, which may change while the flow is full.
     pub(super) fn note_slowest(&self) {
         for id in &self.flows.full {
@@ -404,15 +485,8 @@ impl Driver {
         self.witnessed.saw(&self.engine, || Sight::Asks);
         match self.engine.multicast(self.now, id, batch.clone()) {
             Ok(accepted) => {
-                flow.taken(id, cost, &accepted, &self.engine);
-                if flow.sequence.awaited() > flow.asked {
-                    self.flows.awaited.push(id);
-                }
-                let sight = || flow.accepted(id, &accepted, &batch);
-                self.witnessed.saw(&self.engine, sight);
-                let role = Some(&flow.outbox.role.name);
-                self.counters.messages_sent.add(role, batch.count().into());
-                self.counters.bytes_sent.increment(batch.len_bytes() as u64);
+                flow.outbox.release(cost);
+                self.on_batch_sent(id, &accepted, &batch);
             }
             Err(MulticastError::Full) => return Some(Content::Batch(batch)),
             Err(MulticastError::TooFewHolders { .. }) => flow.refuse(cost, batch.count().into()),

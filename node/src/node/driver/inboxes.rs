@@ -170,7 +170,7 @@ impl Driver {
         };
         let arrival = match role {
             None => arrival,
-            Some(role) => Arrival::Match(role, Box::new(arrival)),
+            Some(role) => Arrival::Match(role.shared_by().unwrap_or(role), Box::new(arrival)),
         };
         let left = match self.inboxes.queues.get(&inbox) {
             Some(queue) => queue.push(arrival),

@@ -94,6 +94,9 @@ impl Driver {
         if !outbox.has_messages() {
             return None;
         }
+        if outbox.role.holders().is_none() {
+            self.refresh_holders(&outbox.role);
+        }
         let opened = self.open_flow(outbox);
         let outbox = Arc::clone(outbox);
         let waiter = Waiter { outbox, done: None };
@@ -134,6 +137,8 @@ impl Driver {
         self.witnessed
             .saw(&self.engine, || Sight::Opened { flow, role, slow });
         outbox.set_stage(Stage::Open(flow));
+        // From here on, no further message of the role enters a shared flow.
+        self.follow_shared(flow, outbox);
         if slow != SlowMembers::Wait {
             self.report_passed_over(flow, role);
         }
@@ -170,7 +175,8 @@ impl Driver {
         }
         let flows = &mut self.flows;
         let engine = &mut self.engine;
-        engine.close_idle_flows(self.now, FLOWS_KEPT, |id| flows.end_if_idle(id));
+        let shared = &self.shared;
+        engine.close_idle_flows(self.now, FLOWS_KEPT, |id| flows.end_if_idle(shared, id));
         engine.outputs_waiting() > 0
     }
 

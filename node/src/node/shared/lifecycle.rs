@@ -69,7 +69,7 @@ impl Shared {
         for outbox in self.refuse_multicasts(reason) {
             outbox.close();
         }
-        self.registry.lock().outboxes.clear();
+        self.registry.lock().clear();
     }
 
     /// Marks the node as closed, after [`Shared::refuse_all`].

@@ -1,15 +1,21 @@
 //! The states of the roles and the outboxes that the node's handles use.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
-use std::sync::{Arc, Weak};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::{Bound, Deref, DerefMut};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, MutexGuard, Weak};
 
+use bytes::Bytes;
 use rolecast_membership::RoleName;
-use rolecast_protocol::{Mode, SlowMembers};
+use rolecast_protocol::{Headers, Mode, SlowMembers};
+use tokio::sync::SemaphorePermit;
 
 use super::Shared;
 use crate::error::{ClosedReason, NotSent};
 use crate::messaging::multicast::Outbox;
+use crate::messaging::multicast::opening::Stage;
+use crate::messaging::multicast::receipt::Receipt;
+use crate::messaging::multicast::sharing::Sharing;
 use crate::messaging::role::Role;
 
 /// One [`Role`] per role in use, one [`Outbox`] per role, mode and policy.
@@ -18,12 +24,27 @@ pub(super) struct Registry {
     roles: BTreeMap<RoleName, Weak<Role>>,
     /// The keys of `roles` that are patterns.
     patterns: BTreeSet<RoleName>,
-    pub(super) outboxes: BTreeMap<(RoleName, Mode, SlowMembers), Arc<Outbox>>,
+    outboxes: HashMap<OutboxKey, Arc<Outbox>>,
+    sharing: Sharing,
     /// Why the outboxes accept no more messages, if the node is closing.
     closing: Option<ClosedReason>,
     /// Above this many entries, unused ones are removed.
     prune_above: usize,
 }
+
+type OutboxKey = (RoleName, Mode, SlowMembers);
+
+/// The shared flow in which a role's next multicast travels. That stays true while this exists, because it locks the registry.
+pub(crate) struct Route<'a> {
+    registry: MutexGuard<'a, Registry>,
+    role: &'a RoleName,
+    pattern: RoleName,
+    pub(crate) outbox: Arc<Outbox>,
+    /// Whether no send to the role waits.
+    pub(crate) is_first: bool,
+}
+
+pub(crate) struct SharingGuard<'a>(MutexGuard<'a, Registry>);
 
 impl Shared {
     /// The states in use for this role, its scoped roles and the patterns that match it; for a pattern, those of the roles that it matches.
@@ -49,25 +70,61 @@ impl Shared {
         mode: Mode,
         policy: SlowMembers,
     ) -> Arc<Outbox> {
-        let mut registry = self.registry.lock();
-        registry.prune();
-        let role = registry.role(&name);
-        let create = || Arc::new(Outbox::new(role, mode, policy, Arc::downgrade(self)));
-        if let Some(reason) = registry.closing {
-            let outbox = create();
-            outbox.refuse(NotSent::Closed(reason));
-            outbox.close();
-            return outbox;
+        self.registry.lock().outbox(self, (name, mode, policy))
+    }
+
+    /// Whether this node lets roles [share flows](crate::messaging::multicast::sharing). Once it does, it always will.
+    #[inline]
+    pub(crate) fn shares_flows(&self) -> bool {
+        self.shares_flows.load(Ordering::Acquire)
+    }
+
+    /// Begins to share flows. The arguments are those of [`Sharing::set_registered`], for all names.
+    pub(crate) fn share_flows<'a>(
+        &self,
+        names: impl Iterator<Item = (&'a RoleName, Option<bool>)>,
+    ) {
+        let mut sharing = self.sharing();
+        for (name, is_held) in names {
+            sharing.set_registered(name, is_held);
         }
-        let outbox = registry.outboxes.entry((name, mode, policy));
-        Arc::clone(outbox.or_insert_with(create))
+        self.shares_flows.store(true, Ordering::Release);
+    }
+
+    /// Locks the registry for its part that concerns shared flows.
+    pub(crate) fn sharing(&self) -> SharingGuard<'_> {
+        SharingGuard(self.registry.lock())
+    }
+
+    /// The shared flow for the next multicast to a role with the default options; `None` if that needs the role's own flow.
+    pub(crate) fn route<'a>(self: &'a Arc<Self>, role: &'a RoleName) -> Option<Route<'a>> {
+        let mut registry = self.registry.lock();
+        let own = registry.outboxes.get(&with_defaults(role.clone()));
+        if own.is_some_and(|own| own.needs_flow()) || self.startable.has(role) {
+            return None;
+        }
+        let pattern = registry.sharing.pattern_of(role)?.clone();
+        let is_first = own.is_none_or(|own| own.line.is_empty());
+        let outbox = match registry.sharing.flow(&pattern) {
+            Some(flow) => Arc::clone(&flow.outbox),
+            None => registry.outbox(self, with_defaults(pattern.shared())),
+        };
+        let is_allowed = self.restrictions.may_send_to(&outbox.role.name);
+        is_allowed.then_some(Route {
+            registry,
+            role,
+            pattern,
+            outbox,
+            is_first,
+        })
     }
 
     /// Closes all outboxes to further messages. Returns them, in a fixed order.
     pub(crate) fn refuse_multicasts(&self, reason: ClosedReason) -> Vec<Arc<Outbox>> {
         let mut registry = self.registry.lock();
         registry.closing.get_or_insert(reason);
-        let outboxes: Vec<_> = registry.outboxes.values().cloned().collect();
+        let sorted = BTreeMap::from_iter(&registry.outboxes);
+        let outboxes = Vec::from_iter(sorted.into_values().cloned());
         drop(registry);
         for outbox in &outboxes {
             outbox.refuse(NotSent::Closed(reason));
@@ -76,7 +133,73 @@ impl Shared {
     }
 }
 
+impl Route<'_> {
+    /// Appends a message, for which the shared outbox has room.
+    pub(crate) fn append(
+        mut self,
+        shared: &Shared,
+        payload: &Bytes,
+        headers: &Headers,
+        room: SemaphorePermit<'_>,
+    ) -> Result<Receipt, NotSent> {
+        let (sequence, seq) =
+            (self.outbox).append_named(shared, self.role, payload, headers, room)?;
+        let flow = self.registry.sharing.begin(self.pattern, &self.outbox);
+        flow.note(self.role, seq);
+        Ok(Receipt {
+            role: Some(self.role.clone()),
+            ..Receipt::new(shared, sequence, seq)
+        })
+    }
+}
+
+impl Deref for SharingGuard<'_> {
+    type Target = Sharing;
+
+    fn deref(&self) -> &Sharing {
+        &self.0.sharing
+    }
+}
+
+impl DerefMut for SharingGuard<'_> {
+    fn deref_mut(&mut self) -> &mut Sharing {
+        &mut self.0.sharing
+    }
+}
+
+fn with_defaults(role: RoleName) -> OutboxKey {
+    (role, Mode::default(), SlowMembers::default())
+}
+
 impl Registry {
+    /// Drops all outboxes, when the node has closed.
+    pub(super) fn clear(&mut self) {
+        self.outboxes.clear();
+        self.sharing = Sharing::default();
+    }
+
+    fn outbox(&mut self, shared: &Arc<Shared>, key: OutboxKey) -> Arc<Outbox> {
+        if let Some(outbox) = self.outboxes.get(&key) {
+            return Arc::clone(outbox);
+        }
+        self.prune();
+        let (name, mode, policy) = &key;
+        let role = self.role(name);
+        let outbox = Arc::new(Outbox::new(role, *mode, *policy, Arc::downgrade(shared)));
+        if let Some(reason) = self.closing {
+            outbox.refuse(NotSent::Closed(reason));
+            outbox.close();
+            return outbox;
+        }
+        let is_held = !outbox.role.is_pattern && self.sharing.is_held(name);
+        if is_held && outbox.has_default_options() && !shared.startable.has(name) {
+            // The first sender need not wait for the driver to look up the holders.
+            outbox.set_stage(Stage::Idle);
+        }
+        self.outboxes.insert(key, Arc::clone(&outbox));
+        outbox
+    }
+
     fn role(&mut self, name: &RoleName) -> Arc<Role> {
         if let Some(role) = self.roles.get(name).and_then(Weak::upgrade) {
             return role;

@@ -10,7 +10,7 @@ use rolecast_sim::{Check, Sim, secs};
 use super::receivers::{self, Load};
 use super::{
     Model, ModelRun, attempts, calls, disruption, fairness, gateway, jobs, leaders, moves,
-    programs, views,
+    programs, sharing, views,
 };
 use crate::check::{Broken, Violation};
 use crate::{Outcome, TraceHash, replay};
@@ -51,6 +51,7 @@ fn simulate(model: Model, sim: Sim) -> LocalBoxFuture<'static, ()> {
         Model::Fairness => Box::pin(fairness::run(sim)),
         Model::Receivers => Box::pin(receivers::run(sim, Load::Window)),
         Model::ManyNames => Box::pin(receivers::run(sim, Load::Names)),
+        Model::SharedFlows => Box::pin(sharing::run(sim)),
         Model::Ordered => Box::pin(receivers::run(sim, Load::TotalOrder)),
         Model::Views => Box::pin(views::run(sim)),
         Model::Leaders => Box::pin(leaders::run(sim)),
@@ -67,7 +68,7 @@ fn time_limit(model: Model) -> Duration {
         Model::Views => secs(600),
         Model::Schedules => secs(20_000),
         Model::Calls | Model::Jobs | Model::Leaders => secs(120),
-        Model::Receivers | Model::ManyNames | Model::Ordered => secs(240),
+        Model::Receivers | Model::ManyNames | Model::SharedFlows | Model::Ordered => secs(240),
         Model::Disruption | Model::Moves | Model::Fairness => secs(240),
         _ => unreachable!("{model:?} runs without nodes"),
     }

@@ -16,19 +16,19 @@ fn first_messages_to_many_roles_share_packets_and_none_is_held_back() {
         inbox.announced().await.unwrap();
         sim.sleep(secs(5)).await;
         let user = |number: u32| nodes[0].channel(format!("user:{number}"));
-        let (before, _) = sim.sent();
+        let (packets_before, bytes_before) = sim.sent();
         for number in 0..30 {
             user(number).multicast("").await.unwrap();
         }
         // The driver opens this flow too, and waits in vain for its message.
         drop(user(30).reserve(1).await.unwrap());
         sim.sleep(secs(1) / 1_000).await;
-        let (after, _) = sim.sent();
-        assert!(
-            (3..15).contains(&(after - before)),
-            "{} packets",
-            after - before
-        );
+        let (packets_after, bytes_after) = sim.sent();
+        let packets = packets_after - packets_before;
+        assert!(packets < 15, "{packets} packets");
+        // A first message and its destination set name three nodes.
+        let bytes = bytes_after - bytes_before;
+        assert!(bytes > 30 * 3 * 32, "{bytes} bytes");
         for number in 0..30 {
             let message = inbox.next().await.unwrap().into_message().unwrap();
             assert_eq!(message.role().as_str(), format!("user:{number}"));
@@ -69,7 +69,8 @@ fn a_sender_that_does_not_wait_hears_of_a_stuck_holder_also_in_a_role_that_it_ha
         receipt.acked().await.unwrap();
         // These end the first flow, and use up the holder's room for flows.
         for number in 1..=4_096 {
-            price(number).multicast("unread").await.unwrap();
+            let unshared = price(number).slow_receivers(SlowReceivers::Wait { deadline: None });
+            unshared.multicast("unread").await.unwrap();
         }
         let node = nodes[1].id();
         assert_eq!(
@@ -94,7 +95,8 @@ fn what_try_send_accepts_for_a_stuck_holder_arrives_late_and_the_next_is_refused
         healthy.next().await.unwrap();
         receipt.acked().await.unwrap();
         for number in 1..=4_096 {
-            price(number).multicast("unread").await.unwrap();
+            let unshared = price(number).slow_receivers(SlowReceivers::Wait { deadline: None });
+            unshared.multicast("unread").await.unwrap();
         }
         sim.sleep(secs(1)).await;
 
@@ -218,4 +220,103 @@ fn a_stuck_pattern_subscriber_is_evicted_from_further_roles_until_it_reads() {
             "back"
         );
     });
+}
+
+/// Has a node use so many roles that it shares flows.
+async fn use_many_roles(sim: &Sim, node: &Node) {
+    let mut own = node.subscribe("earlier:*").await.unwrap();
+    for number in 0..2_100 {
+        let channel = node.channel(format!("earlier:{number}"));
+        channel.multicast("").await.unwrap();
+        own.next().await.unwrap().unwrap();
+    }
+    sim.sleep(secs(3)).await;
+}
+
+#[test]
+fn roles_that_only_a_pattern_receives_share_a_flow() {
+    Check::new().seeds(0..1).run(|sim| async move {
+        let nodes = sim.start(2).await;
+        let mut users = nodes[1].subscribe("user:*").await.unwrap();
+        let mut seventeen = nodes[1].subscribe("user:17").await.unwrap();
+        use_many_roles(&sim, &nodes[0]).await;
+        let mut flows = Vec::new();
+        for role in ["user:1", "user:17", "user:170"] {
+            let receipt = nodes[0].channel(role).publish(role).await.unwrap();
+            let message = users.next().await.unwrap().unwrap();
+            assert_eq!(
+                [message.role().as_str(), receipt.role().as_str()],
+                [role; 2]
+            );
+            assert_eq!(message.payload(), role);
+            flows.push(message.flow());
+        }
+        assert_eq!(flows[0], flows[2]);
+        assert_eq!(seventeen.next().await.unwrap().unwrap().flow(), flows[1]);
+        assert_ne!(flows[0], flows[1]);
+    });
+}
+
+#[test]
+fn the_stuck_reader_of_a_shared_flow_delays_no_other_receiver() {
+    Check::new().seeds(0..1).run(|sim| async move {
+        let nodes = sim.start(3).await;
+        let mut stuck = nodes[1].subscribe("user:*").await.unwrap();
+        let mut orders = nodes[1].subscribe("order:*").await.unwrap();
+        use_many_roles(&sim, &nodes[0]).await;
+        let user = |number: u32| nodes[0].channel(format!("user:{number}"));
+        let mut count = 0;
+        let fill = |number| async move {
+            let sent = user(number).publish(vec![0; 30_000]).timeout(secs(1)).await;
+            sent.is_ok()
+        };
+        while fill(count).await {
+            count += 1;
+        }
+        // The simulated network takes seconds for a window.
+        sim.sleep(secs(8)).await;
+        assert_eq!(user(count).slowest(), Some(nodes[1].id()));
+
+        let before = sim.now();
+        nodes[0].channel("order:1").publish("").await.unwrap();
+        orders.next().await.unwrap().unwrap();
+        // The role's first message is still in the shared outbox, and its second one waits for room there.
+        let last = user(count - 1);
+        let subscribe = nodes[2].subscribe(last.role().unwrap().as_str());
+        let (sent, healthy) = tokio::join!(last.publish(vec![1; 30_000]), subscribe);
+        sent.unwrap();
+        let second = healthy.unwrap().next().await.unwrap().unwrap();
+        assert!(sim.now() < before + secs(1));
+
+        for number in 0..count {
+            let message = stuck.next().await.unwrap().unwrap();
+            assert_eq!(message.role().as_str(), format!("user:{number}"));
+            assert_eq!(message.payload()[0], 0);
+        }
+        assert_eq!(stuck.next().await.unwrap().unwrap().id(), second.id());
+    });
+}
+
+#[test]
+fn a_subscription_that_a_shared_flow_has_passed_by_is_told_and_its_neighbour_is_not() {
+    for outage in [secs(4), secs(20)] {
+        Check::new().seeds(0..1).run(|sim| async move {
+            let nodes = sim.start(3).await;
+            let mut users = nodes[1].subscribe("user:*").await.unwrap();
+            let _elsewhere = nodes[2].subscribe("user:*").await.unwrap();
+            use_many_roles(&sim, &nodes[0]).await;
+            sim.isolate(1);
+            let mut seventeen = nodes[1].subscribe("user:17").await.unwrap();
+            sim.sleep(secs(2)).await;
+            nodes[0].channel("user:17").publish("mail").await.unwrap();
+            sim.sleep(outage - secs(2)).await;
+            sim.heal();
+            let origin = nodes[0].id();
+            while seventeen.next().await.unwrap().unwrap_err() != (Loss::PassedOver { origin }) {}
+            if outage == secs(4) {
+                assert_eq!(users.next().await.unwrap().unwrap().payload(), "mail");
+                assert!(tokio::time::timeout(secs(5), users.next()).await.is_err());
+            }
+        });
+    }
 }

@@ -110,6 +110,7 @@ impl Subject {
                 | Model::Attempts
                 | Model::Clients
                 | Model::ManyNames
+                | Model::SharedFlows
                 | Model::Ordered
                 | Model::Leaders,
             ) => 2,
