@@ -202,6 +202,15 @@ impl Group {
         })
     }
 
+    /// The inboxes for multicasts that this node has under this very name.
+    pub(crate) fn inboxes_of(&self, registered: &RoleName) -> Vec<InboxId> {
+        let mut inboxes = Vec::new();
+        if let Some(own) = self.roles.get(registered) {
+            self.add_inboxes_of(registered, own, None, &mut inboxes);
+        }
+        inboxes
+    }
+
     /// Appends the inboxes for the multicasts to a role or pattern that this node has registered, oldest first.
     ///
     /// With the `headers` of a batch, it may leave out those whose filters accept none of its messages.

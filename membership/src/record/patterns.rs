@@ -58,7 +58,8 @@ impl RoleName {
     #[doc(hidden)]
     #[must_use]
     pub fn shared(&self) -> RoleName {
-        RoleName::unchecked(&format!("{}{SHARED_SUFFIX}", self.stem()))
+        let prefix = self.prefix().unwrap_or(self.as_str());
+        RoleName::unchecked(&format!("{prefix}{SHARED_SUFFIX}"))
     }
 
     /// Undoes [`RoleName::shared`]; `None` for any other name.
@@ -70,23 +71,18 @@ impl RoleName {
         (name.ends_with(SHARED_SUFFIX)).then(|| RoleName::unchecked(&name[..name.len() - 1]))
     }
 
-    /// The name that stands for the inboxes of this role or pattern alone, without those of wider patterns.
+    /// The name that stands for the inboxes of this registered name alone, without those of wider patterns.
     #[doc(hidden)]
     #[must_use]
     pub fn alone(&self) -> RoleName {
-        RoleName::unchecked(&format!("{}{ALONE_SUFFIX}", self.stem()))
+        RoleName::unchecked(&format!("{self}{ALONE_SUFFIX}"))
     }
 
-    /// For a name from [`RoleName::alone`], a role that reaches its inboxes; `None` for any other name.
+    /// Undoes [`RoleName::alone`]; `None` for any other name.
     #[doc(hidden)]
     #[must_use]
     pub fn alone_in(&self) -> Option<RoleName> {
-        let stem = self.as_str().strip_suffix(ALONE_SUFFIX)?;
-        Some(RoleName::unchecked(stem))
-    }
-
-    fn stem(&self) -> &str {
-        self.prefix().unwrap_or(self.as_str())
+        RoleName::registered(self.as_str().strip_suffix(ALONE_SUFFIX)?).ok()
     }
 
     /// The name that the observers of this role or pattern register.

@@ -274,8 +274,11 @@ impl RoleName {
 
     /// Parses a name from a peer, which may be scoped or reserved.
     pub(crate) fn parse_any(name: &str) -> Result<RoleName, RoleNameError> {
-        if let Some(stem) = (name.strip_suffix(SHARED_SUFFIX)).or(name.strip_suffix(ALONE_SUFFIX)) {
-            return RoleName::exact(stem).map(|_| RoleName::unchecked(name));
+        if let Some(prefix) = name.strip_suffix(SHARED_SUFFIX) {
+            return RoleName::exact(prefix).map(|_| RoleName::unchecked(name));
+        }
+        if let Some(registered) = name.strip_suffix(ALONE_SUFFIX) {
+            return Ok(RoleName::registered(registered)?.alone());
         }
         let (base, place) = match name.split_once(' ') {
             Some((base, place)) => (base, Some(place)),

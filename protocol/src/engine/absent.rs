@@ -96,7 +96,7 @@ impl Absent {
         let flows = name.patterns_in(&self.sent_under);
         let wider = flows.filter(|(pattern, _)| **pattern != name);
         let at = wider.map(|(_, at)| *at).max()?;
-        Some((Some(name.alone()), at))
+        Some((Some(registered.alone()), at))
     }
 
     fn note_arrival(&mut self, now: Time, node: NodeId) {
@@ -446,21 +446,21 @@ impl Engine {
                 && now.since(before_announcement(announced)) >= ago
         };
         let group = &self.cx.group;
+        let alone = role.and_then(RoleName::alone_in);
+        let role = alone.as_ref().or(role);
         let observed = role.and_then(RoleName::observed);
-        let stem = role.and_then(RoleName::alone_in);
-        let alone = role.filter(|_| stem.is_some());
-        let role = observed.as_ref().or(stem.as_ref()).or(role);
-        let inboxes = match role {
-            Some(role) if observed.is_some() => group.own_observers(role),
-            Some(role) => [group.inboxes_for(role), group.own_observers(role)].concat(),
-            None => group.inboxes.keys().copied().collect(),
+        let role = observed.as_ref().or(role);
+        let inboxes = match (&alone, role) {
+            (Some(registered), _) => group.inboxes_of(registered),
+            (None, Some(role)) if observed.is_some() => group.own_observers(role),
+            (None, Some(role)) => [group.inboxes_for(role), group.own_observers(role)].concat(),
+            (None, None) => group.inboxes.keys().copied().collect(),
         };
         let may = group.membership.may(from);
         let is_concerned = |id: &_| {
             let inbox = &group.inboxes[id];
             let name = inbox.role.observed().unwrap_or_else(|| inbox.role.clone());
             inbox.kind != InboxKind::Calls
-                && alone.is_none_or(|alone| name.alone() == *alone)
                 && (had_joined && now.since(inbox.opened) >= ago
                     || inbox.announced.is_some_and(has_left_sender_out))
                 && !name.as_str().starts_with(INTERNAL_PREFIX)

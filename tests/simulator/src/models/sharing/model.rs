@@ -98,15 +98,14 @@ impl History {
         let is_late = reader.place == self.victim && !reader.opened_at.is_zero();
         self.may_lose(number)
             || self.trouble == Trouble::Crash
-            || self.has_later_observer(reader)
+            || self.is_observer_before_another(reader)
             || is_late && self.trouble != Trouble::None
     }
 
-    /// After an outage, a sender tells all observers of a node what a new one may have missed.
-    fn has_later_observer(&self, reader: &Reader) -> bool {
-        let is_later = |other: &Reader| {
-            other.is_observer && other.place == reader.place && other.opened_at > reader.opened_at
-        };
+    /// After an outage, a sender tells a node what a new subscription may have missed, and the report reaches its observers too.
+    fn is_observer_before_another(&self, reader: &Reader) -> bool {
+        let is_later =
+            |other: &Reader| other.place == reader.place && other.opened_at > reader.opened_at;
         let is_outage = matches!(self.trouble, Trouble::ShortCut | Trouble::LongCut);
         is_outage && reader.is_observer && self.readers.iter().any(is_later)
     }
