@@ -35,7 +35,7 @@ import { isConnectFailure } from "./http.js";
 import type { Exchange, Link, NodeState, Receiver, Request } from "./link.js";
 import { chunksOf } from "./payload.js";
 import { checkNodeRelease } from "./releases.js";
-import { endOfTurn, isPage, pollSockets } from "./runtime.js";
+import { afterReads, endOfTurn, isPage, pollSockets } from "./runtime.js";
 import { afterIfAlive, afterSilence, elapsedMs, type Instant, instant, now } from "./time.js";
 import type { Transport } from "./transports.js";
 
@@ -143,6 +143,8 @@ export class Connection implements Link {
   #isPosting = false;
   #hasEnded = false;
   #heardAt = instant();
+  /** Whether the event loop has not waited since the last read. */
+  #hasJustRead = false;
   #silentChecks = 0;
   #unansweredChecks = 0;
   #idleSince = this.#heardAt;
@@ -191,6 +193,8 @@ export class Connection implements Link {
       const heardAt = instant();
       this.#doubtAfter(elapsedMs(this.#heardAt, heardAt));
       this.#heardAt = heardAt;
+      if (!this.#hasJustRead) afterReads(() => (this.#hasJustRead = false));
+      this.#hasJustRead = true;
       this.#silentChecks = 0;
       this.#unansweredChecks = 0;
       try {
@@ -439,7 +443,7 @@ export class Connection implements Link {
     const silentMs = elapsedMs(this.#heardAt);
     this.#doubtAfter(silentMs);
     // A call that is written to a closed socket would have to be reported as "may have arrived".
-    if (silentMs > FRESH_MS) void pollSockets().then(this.#flush);
+    if (silentMs > FRESH_MS || !this.#hasJustRead) void pollSockets().then(this.#flush);
     else endOfTurn(this.#flush);
   }
 

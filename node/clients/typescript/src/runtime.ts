@@ -71,6 +71,11 @@ export function nextTurn(callback: () => void): void {
   }
 }
 
+/** In Node.js, calls a function when the event loop has handled what it has read from its sockets. */
+export function afterReads(callback: () => void): void {
+  if (immediate) immediate(callback);
+}
+
 /** Lets the event loop read its sockets once. */
 export function pollSockets(): Promise<void> {
   if (immediate === undefined) return Promise.resolve();
