@@ -59,6 +59,8 @@ pub(crate) struct Sender {
     awaited: Awaited,
     /// How often any flow was used.
     uses: u64,
+    /// How often the members of any flow have advanced or changed.
+    settlements: u64,
     /// The flows that refused a batch for lack of room since they were last writable.
     refused: BTreeSet<FlowId>,
     /// Deadlines at which a flow may have to send its final stability watermark to its members.

@@ -344,9 +344,18 @@ impl Sender {
         stream: StreamName,
     ) -> bool {
         let max = cx.limits.session_bytes_max;
-        self.bound_session(cx, node, max);
+        // Every flow that waits asks this, and a search for expendable frames visits the whole session.
         let session = cx.links.get(node).and_then(|peer| peer.session.as_ref());
-        session.is_none_or(|session| session.stream(stream).bytes() <= max)
+        if session.is_some_and(|session| session.full_at != Some((stream, self.settlements))) {
+            self.bound_session(cx, node, max);
+        }
+        let peer = cx.links.get_mut(node);
+        peer.and_then(|peer| peer.session.as_mut())
+            .is_none_or(|session| {
+                let has_room = session.stream(stream).bytes() <= max;
+                session.full_at = (!has_room).then_some((stream, self.settlements));
+                has_room
+            })
     }
 
     pub(crate) fn deliver_own(
@@ -563,6 +572,7 @@ impl Sender {
     }
 
     pub(crate) fn settle_flow(&mut self, cx: &mut Context, id: FlowId) {
+        self.settlements += 1;
         if id.is_large() {
             self.settle_large(cx, id);
             return;
