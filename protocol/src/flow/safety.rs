@@ -417,7 +417,9 @@ impl Safety {
 
     /// When the next safety report is due, if there is anything to report.
     pub(crate) fn report_at(&self, now: Time) -> Option<Time> {
-        let soonest = self.reported_at.map_or(now, |at| at + REPORT_PERIOD);
+        // A pause lets batches share a report. The sender of a lone batch may be waiting for it instead.
+        let paced = self.reported_at.filter(|_| self.pending.len() > 1);
+        let soonest = paced.map_or(now, |at| at + REPORT_PERIOD);
         // With k = 1 no reports are needed, since a node that has a message is its one holder.
         (self.k > 1 && self.last_reported != self.reportable()).then(|| soonest.max(now))
     }

@@ -1,6 +1,6 @@
 //! k-safety across flows: sending safety reports, and acting on those of other nodes.
 //!
-//! When a member holds more messages, it reports that to the origin and a few other members immediately, but at most once a millisecond.
+//! When a member holds more messages, it reports that to the origin and a few other members immediately, but at most once a millisecond while several batches are pending.
 //! The origin reports to all members how far the flow is safe.
 //! In a set of fewer than 2k − 1 members, each member also reports when it knows more messages to be safe.
 //! A lost report is made up for by the digests that every member sends until its messages are stable.

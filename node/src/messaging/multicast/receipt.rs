@@ -327,6 +327,7 @@ impl Receipt {
         let settlement = &self.sequence.settlement;
         let Some(upload) = &self.upload else {
             let k_safe = self.sequence.k_safe;
+            self.sequence.request_acks(self.seq);
             return settlement.wait_outcomes(self.seq, k_safe, known).await;
         };
         upload.wait_outcomes(known).await
@@ -374,6 +375,7 @@ impl Receipt {
             return Err(NotStable::TooFewHolders);
         }
         let k_safe = self.sequence.k_safe;
+        self.sequence.request_acks(self.seq);
         match self.sequence.settlement.wait_stable(self.seq, k_safe).await {
             WaitOutcome::Done => Ok(()),
             WaitOutcome::Refused => Err(NotStable::TooFewHolders),

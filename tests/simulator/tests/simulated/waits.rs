@@ -29,16 +29,22 @@ fn an_awaited_receipt_takes_no_longer_than_a_request() {
             news.request("").await.unwrap();
         }
         let requests = sim.now() - began;
-        let began = sim.now();
-        for _ in 0..ROUNDS {
-            let receipt = news.multicast("").await.unwrap();
-            assert!(receipt.acked().await.unwrap().is_complete());
+        for wait in ["acked", "stable", "outcomes"] {
+            let began = sim.now();
+            for _ in 0..ROUNDS {
+                let receipt = news.multicast("").await.unwrap();
+                match wait {
+                    "acked" => assert!(receipt.acked().await.unwrap().is_complete()),
+                    "stable" => receipt.stable().await.unwrap(),
+                    _ => assert!(receipt.outcomes().next().await.is_some()),
+                }
+            }
+            let receipts = sim.now() - began;
+            assert!(
+                receipts < requests + millis(1) * ROUNDS,
+                "{receipts:?} for {wait}, {requests:?} for requests"
+            );
         }
-        let receipts = sim.now() - began;
-        assert!(
-            receipts < requests + millis(1) * ROUNDS,
-            "{receipts:?} for receipts, {requests:?} for requests"
-        );
     });
 }
 
