@@ -290,12 +290,6 @@ impl Group {
         }
     }
 
-    /// The roles and patterns that any node holds or observes.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &RoleName> {
-        let held = self.holders.keys().chain(self.subscribers.keys());
-        held.chain(self.observers.keys())
-    }
-
     /// Whether any node holds this very role or pattern; `None` if none observes it either.
     pub(crate) fn is_name_held(&self, name: &RoleName) -> Option<bool> {
         let is_held = self.holders.contains_key(name) || self.subscribers.contains_key(name);

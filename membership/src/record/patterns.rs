@@ -162,7 +162,10 @@ impl RoleName {
         })
     }
 
-    fn is_internal(&self) -> bool {
+    /// Whether the name belongs to the library, so that no pattern subscriber gets its messages.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_internal(&self) -> bool {
         let name = self.as_str();
         name.starts_with(INTERNAL_PREFIX) || name.starts_with('*')
     }

@@ -508,7 +508,7 @@ fn try_reserve_first<'a>(
     outbox: &'a Outbox,
     bytes: usize,
 ) -> Option<SemaphorePermit<'a>> {
-    let takes_messages = outbox.is_open() || opening::may_defer(shared, outbox);
+    let takes_messages = outbox.is_open() || opening::may_defer_at_once(shared, outbox);
     if !takes_messages || check_holders(shared, outbox).is_err() {
         return None;
     }

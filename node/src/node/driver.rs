@@ -340,7 +340,9 @@ impl Driver {
             Poll::Pending => false,
         };
         let left = !ready.work.is_empty();
-        let work = left || self.shared.poll_work(cx, &mut ready.work).is_ready();
+        let work = left
+            || self.shared.poll_work(cx, &mut ready.work).is_ready()
+            || self.blocked.has_queued();
         // While there is work, a timer that fires too early costs less than resetting it. Before sleeping, a spurious wake-up would cost more.
         let sleeps = !has_events && !work;
         if sleeps && !sleep.is_elapsed() && sleep.deadline() < wanted {
@@ -357,7 +359,7 @@ impl Driver {
     /// Feeds the ready inputs to the engine, at most [`COMMANDS_MAX`] commands, and carries out the outputs. Returns whether the turn moved much data.
     fn turn(&mut self, ready: &mut Ready) -> bool {
         let small = ready.events.len().max(ready.work.commands.len());
-        let has_multicasts = !ready.work.outboxes.is_empty();
+        let has_multicasts = !ready.work.outboxes.is_empty() || self.blocked.has_queued();
         for event in ready.events.drain(..) {
             self.on_transport(event);
         }
@@ -385,9 +387,7 @@ impl Driver {
         self.release_taken_calls();
         // Commands go before the contents of the outboxes.
         if ready.work.commands.is_empty() {
-            for outbox in ready.work.outboxes.drain(..) {
-                self.send_outbox(&outbox);
-            }
+            self.send_outboxes(ready.work.outboxes.drain(..));
             for upload in ready.work.uploads.drain(..) {
                 self.send_upload(&upload);
             }
@@ -492,8 +492,8 @@ impl Driver {
             }
             Event::Holders(role) => {
                 self.inboxes.shared_calls.is_review_due = true;
-                self.on_holders(&role);
                 self.update_sharing(&role);
+                self.on_holders(&role);
             }
             Event::Answered {
                 call,

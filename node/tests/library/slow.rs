@@ -206,16 +206,15 @@ async fn room_that_was_reserved_is_used_or_given_back() {
 async fn what_cannot_be_sent_at_once_says_why() {
     within(async {
         let mesh = narrow(2).await;
-        let channel = mesh[0].channel("nobody");
-        let error = channel.try_send("x").expect_err("no holder is known");
+        let scoped = mesh[0].channel("nobody").in_site("ams");
+        let error = scoped.try_send("x").expect_err("no holder is known");
         assert!(matches!(error, TrySendError::NotReady { .. }), "{error:?}");
         // The node looks without being waited for.
-        let error = loop {
-            match channel.try_send("x") {
-                Err(TrySendError::NotReady { .. }) => tokio::task::yield_now().await,
-                other => break other.expect_err("the role has no holder"),
-            }
-        };
+        while let Err(TrySendError::NotReady { .. }) = scoped.try_send("x") {
+            tokio::task::yield_now().await;
+        }
+        let channel = mesh[0].channel("nobody");
+        let error = channel.try_send("x").expect_err("the role has no holder");
         let TrySendError::NotSent { why, payload } = error else {
             panic!("the role has no holder: {error:?}");
         };

@@ -156,11 +156,6 @@ impl Engine {
         self.cx.group.holder_count(role)
     }
 
-    /// The roles and patterns that any node holds or observes.
-    pub fn registered_names(&self) -> impl Iterator<Item = &RoleName> {
-        self.cx.group.names()
-    }
-
     /// Whether any node holds this very role or pattern; `None` if none observes it either.
     #[must_use]
     pub fn is_name_held(&self, name: &RoleName) -> Option<bool> {
@@ -240,12 +235,6 @@ impl Engine {
     #[must_use]
     pub fn relayed(&self) -> u64 {
         self.cx.links.forwarded
-    }
-
-    /// The roles that match a pattern and have holders, each with the pattern's scope.
-    #[must_use]
-    pub fn matching(&self, pattern: &RoleName) -> Vec<RoleName> {
-        self.cx.group.roles_matching(pattern)
     }
 
     /// How this node reaches a peer at this moment.

@@ -1,7 +1,8 @@
 //! What a sender does when its outbox has no open flow. The driver's side is in `driver/opening.rs`.
 //!
 //! The first sender waits for the driver, which looks up the holders and opens a flow if there are any.
-//! After that flow has ended, the driver can open the next one when it finds messages in the outbox.
+//! Later senders leave their messages in the outbox, and the driver opens a flow when that outbox has its turn.
+//! So a busy sender of very many roles gets several messages into each flow, as any busy sender gets several into each batch.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -28,23 +29,62 @@ pub(crate) enum Stage {
     Open(FlowId),
 }
 
-/// Decides when a sender may leave it to the driver to open the flow later.
+/// Bounds the messages that wait in outboxes without flows.
 #[derive(Default)]
 pub(crate) struct Openings {
-    deferred: AtomicUsize,
+    /// What those outboxes hold.
+    bytes: AtomicUsize,
+    /// Beyond this, each sender waits for its flow. The driver sets it.
+    bytes_max: AtomicUsize,
+    /// The sends to those outboxes since a sender last let the driver run.
+    sends: AtomicUsize,
 }
 
 impl Openings {
-    /// Now and then a sender waits anyway, so that it cannot fill thousands of outboxes before the driver runs.
-    fn defer(&self) -> bool {
-        self.deferred.fetch_add(1, Ordering::Relaxed) < DEFERRED_MAX
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_bytes_max(&self, bytes: usize) {
+        self.bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn charge(&self, bytes: usize) {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn release(&self, bytes: usize) {
+        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Counts a send, and returns whether it has to let the driver run.
+    fn is_pause_due(&self) -> bool {
+        let is_due = self.sends.fetch_add(1, Ordering::Relaxed) >= SENDS_PER_PAUSE;
+        if is_due {
+            self.sends.store(0, Ordering::Relaxed);
+        }
+        is_due
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.bytes() < self.bytes_max.load(Ordering::Relaxed)
     }
 }
 
 /// Waits until messages may enter an outbox that has no open flow, or it is known that the role has no holder.
 pub(super) async fn open(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), NotSent> {
     check_allowed(shared, outbox)?;
-    if outbox.role.holders() == Some(0) || may_defer(shared, outbox) {
+    let role = &outbox.role;
+    if role.holders() == Some(0) {
+        // The driver has to note each new role, so their senders must not get far ahead of it.
+        let is_new = role.noted_until_us.load(Ordering::Relaxed) == 0;
+        if !is_new || !shared.openings.is_pause_due() {
+            return Ok(());
+        }
+    } else if may_defer(shared, outbox) {
+        if shared.openings.is_pause_due() {
+            tokio::task::yield_now().await;
+        }
         return Ok(());
     }
     let closed = |_| Err(NotSent::Closed(shared.closed_reason()));
@@ -52,15 +92,21 @@ pub(super) async fn open(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), No
     outbox.check()
 }
 
-/// Whether a message may enter an outbox whose flow has ended. An earlier sender has checked its settings.
+/// As [`may_defer`], unless it is time to let the driver run, which may share the sender's thread.
+#[inline(never)]
+pub(super) fn may_defer_at_once(shared: &Shared, outbox: &Outbox) -> bool {
+    may_defer(shared, outbox)
+        && shared.openings.sends.fetch_add(1, Ordering::Relaxed) < SENDS_PER_PAUSE
+}
+
+/// Whether a message may enter an outbox that has no flow. An earlier sender has checked its settings.
 ///
 /// A sender that does not wait for slow holders asks the driver, since it must hear if one of them blocks the flow.
-#[inline(never)]
-pub(super) fn may_defer(shared: &Shared, outbox: &Outbox) -> bool {
-    matches!(outbox.stage(), Stage::Idle)
-        && outbox.policy.is_patient()
-        && shared.restrictions.check_sending(&outbox.role.name).is_ok()
-        && shared.openings.defer()
+fn may_defer(shared: &Shared, outbox: &Outbox) -> bool {
+    outbox.policy.is_patient()
+        && outbox.can_wait_for_flow()
+        && shared.restrictions.may_send_to(&outbox.role.name)
+        && shared.openings.has_room()
 }
 
 /// Asks the driver to open the flow without waiting for it.
@@ -83,12 +129,11 @@ fn ask_driver(
     shared: &Shared,
     outbox: &Arc<Outbox>,
 ) -> Result<oneshot::Receiver<Result<(), NotSent>>, NotSent> {
-    shared.openings.deferred.store(0, Ordering::Relaxed);
     let (done, opened) = oneshot::channel();
     let outbox = Arc::clone(outbox);
     shared.submit(Command::Open { outbox, done })?;
     Ok(opened)
 }
 
-/// After so many sends to outboxes without a flow, the next one waits for the driver.
-const DEFERRED_MAX: usize = 256;
+/// After so many sends to outboxes without flows, the next sender lets the driver run.
+const SENDS_PER_PAUSE: usize = 256;

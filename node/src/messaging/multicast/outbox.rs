@@ -16,7 +16,7 @@ use rolecast_protocol::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-use super::opening::Stage;
+use super::opening::{Openings, Stage};
 use super::receipt::Receipt;
 use super::sequence::Sequence;
 use crate::error::{ClosedReason, NotSent};
@@ -88,6 +88,8 @@ struct Buffered {
     last: u64,
     /// Whether the driver knows that there is something to take.
     scheduled: bool,
+    /// What the messages that came while there was no flow count for in [`Openings`].
+    deferred_bytes: usize,
 }
 
 impl Outbox {
@@ -118,6 +120,7 @@ impl Outbox {
                 builder_cost: 0,
                 last: 0,
                 scheduled: false,
+                deferred_bytes: 0,
             }),
         }
     }
@@ -136,6 +139,16 @@ impl Outbox {
     pub(crate) fn needs_flow(&self) -> bool {
         let buffered = self.buffered.lock();
         buffered.scheduled || !matches!(buffered.stage, Stage::Unchecked | Stage::Idle)
+    }
+
+    /// Whether nothing is known that would prevent a flow, or earlier messages wait for one anyway.
+    pub(super) fn can_wait_for_flow(&self) -> bool {
+        let buffered = self.buffered.lock();
+        match buffered.stage {
+            Stage::Idle => true,
+            Stage::Blocked(_) => buffered.scheduled,
+            Stage::Unchecked | Stage::Opening | Stage::Open(_) => false,
+        }
     }
 
     pub(crate) fn stage(&self) -> Stage {
@@ -327,6 +340,9 @@ impl Outbox {
         mut buffered: MutexGuard<'_, Buffered>,
         room: SemaphorePermit<'_>,
     ) -> (Arc<Sequence>, Seq) {
+        if !self.is_open() {
+            buffered.defer(&shared.openings, room.num_permits());
+        }
         // The driver releases the room when the engine has taken the message.
         room.forget();
         buffered.last += 1;
@@ -341,8 +357,11 @@ impl Outbox {
     }
 
     /// Takes everything out, in order.
-    pub(crate) fn take(&self, into: &mut VecDeque<OutboxEntry>) {
+    pub(crate) fn take(&self, openings: &Openings, into: &mut VecDeque<OutboxEntry>) {
         let mut buffered = self.buffered.lock();
+        if buffered.deferred_bytes > 0 {
+            openings.release(std::mem::take(&mut buffered.deferred_bytes));
+        }
         buffered.scheduled = false;
         into.append(&mut buffered.entries);
         // An outbox that never has more than one batch thus allocates no queue.
@@ -493,6 +512,13 @@ impl Drop for LargeWaiter<'_> {
 }
 
 impl Buffered {
+    #[inline(never)]
+    fn defer(&mut self, openings: &Openings, cost: usize) {
+        let bytes = cost + usize::from(self.deferred_bytes == 0) * OUTBOX_BYTES;
+        self.deferred_bytes += bytes;
+        openings.charge(bytes);
+    }
+
     /// Completes the message that the builder got last.
     #[inline(always)]
     fn end_message(&mut self, headers: &Headers, cost: usize) {
@@ -526,5 +552,7 @@ fn cost(payload_bytes: usize) -> u32 {
 /// The capacity of an outbox: four full batches.
 /// One can be built while others are sent, and QUIC gets enough at once to fill its sends to the kernel; with two batches these are only half full.
 const CAPACITY_BYTES: usize = 4 * BATCH_BYTES_FULL;
+/// The memory of an outbox without its messages, with its role and its sequence.
+const OUTBOX_BYTES: usize = size_of::<Outbox>() + size_of::<Role>() + size_of::<Sequence>();
 /// What a message costs beyond its payload, so that empty messages are bounded too.
 const MESSAGE_OVERHEAD_BYTES: usize = 8;

@@ -201,8 +201,12 @@ impl Channel {
                 _ if self.shared.join_state.delays_sends_to(&outbox.role.name) => {
                     return Err(TrySendError::NotReady { payload });
                 }
-                Stage::Idle => {}
                 _ if outbox.role.holders() == Some(0) => {}
+                Stage::Idle if self.shared.openings.has_room() => {}
+                Stage::Idle => {
+                    let slowest = None;
+                    return Err(TrySendError::Full { slowest, payload });
+                }
                 Stage::Blocked(OpenFlowError::Full { node, .. }) => {
                     let slowest = Some(node);
                     return Err(TrySendError::Full { slowest, payload });

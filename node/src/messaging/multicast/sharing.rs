@@ -10,6 +10,7 @@
 //! - Its own flow sends nothing until its last shared message has arrived at all members (`driver/sharing.rs`).
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,10 +26,10 @@ use crate::messaging::channel::Channel;
 use crate::messaging::stall::{Transfer, unless_stalled};
 use crate::runtime::timeout::Timeout;
 
-/// What decides in which flow a role's multicasts travel.
+/// What decides in which flows a multicast travels. With it, a sender need not ask the driver.
 #[derive(Default)]
 pub(crate) struct Sharing {
-    /// The roles and patterns that any node holds or observes, each with whether one holds it. It is empty until the node shares flows.
+    /// The roles and patterns that any node holds or observes, each with whether one holds it.
     registered: BTreeMap<RoleName, bool>,
     /// By their patterns.
     flows: BTreeMap<RoleName, SharedFlow>,
@@ -68,6 +69,22 @@ impl Sharing {
     pub(crate) fn is_held(&self, role: &RoleName) -> bool {
         let pattern = role.shared_by();
         self.registered.get(pattern.as_ref().unwrap_or(role)) == Some(&true)
+    }
+
+    /// Whether a role of the program's is known to have neither a receiver nor an observer.
+    pub(crate) fn is_unheard(&self, role: &RoleName) -> bool {
+        !(role.is_pattern() || role.is_narrowed() || role.is_internal())
+            && !self.registered.contains_key(role)
+            && role.patterns_in(&self.registered).next().is_none()
+    }
+
+    /// The roles with this prefix that some node holds.
+    pub(crate) fn roles_under(&self, prefix: &str) -> Vec<RoleName> {
+        let from = (Bound::Included(prefix), Bound::Unbounded);
+        let names = self.registered.range::<str, _>(from);
+        let under = names.take_while(|(name, _)| name.as_str().starts_with(prefix));
+        let held = under.filter(|(name, is_held)| **is_held && !name.is_pattern());
+        held.map(|(name, _)| name.clone()).collect()
     }
 
     /// The pattern in whose flow a role may travel, if the role has no flow of its own.

@@ -351,7 +351,7 @@ impl Driver {
             if flow.entries.is_empty() {
                 flow.entries = std::mem::take(&mut self.flows.spare);
             }
-            outbox.take(&mut flow.entries);
+            outbox.take(&self.shared.openings, &mut flow.entries);
             self.send_entries(id);
         }
     }
@@ -420,7 +420,7 @@ impl Driver {
         let Some(flow) = flow.filter(|flow| is_full && flow.last < last) else {
             return false;
         };
-        flow.outbox.take(&mut flow.entries);
+        flow.outbox.take(&self.shared.openings, &mut flow.entries);
         let entries = std::mem::take(&mut flow.entries);
         let has_any = !entries.is_empty();
         for OutboxEntry { content, cost } in entries {

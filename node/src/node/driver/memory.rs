@@ -35,7 +35,10 @@ impl Driver {
     #[cold]
     pub(super) fn review_memory(&mut self) {
         let charge = &mut self.memory.charge;
-        let in_outboxes = self.flows.blocked_bytes();
+        let openings = &self.shared.openings;
+        let limits = &self.shared.limits;
+        openings.set_bytes_max(limits.session_bytes_max.min(charge.allowance() / 4));
+        let in_outboxes = self.flows.blocked_bytes() + openings.bytes();
         let allowance = charge.allowance().saturating_sub(in_outboxes);
         let fit = self.engine.fit_memory(self.now, allowance);
         charge.set(fit.used_bytes + in_outboxes);

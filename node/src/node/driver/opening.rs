@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast_membership::{NodeId, Time};
+use rolecast_membership::{INTERNAL_PREFIX, NodeId, Time};
 use rolecast_protocol::{FLOWS_KEPT, FlowId, OpenFlowError, SlowMembers};
 use tokio::sync::oneshot;
 
@@ -19,6 +19,8 @@ use crate::node::simulation::Sight;
 /// The outboxes whose flows cannot be opened yet.
 #[derive(Default)]
 pub(super) struct Blocked {
+    /// Those with messages that wait for their turn, in arrival order.
+    queued: VecDeque<Arc<Outbox>>,
     /// By the receiver that has no room, in arrival order.
     waiting: BTreeMap<NodeId, VecDeque<Waiter>>,
     /// When all of them are tried again, because their holders may have changed or their senders given up.
@@ -37,7 +39,11 @@ impl Blocked {
     /// Whether accepted messages wait for a flow.
     pub(super) fn has_messages(&self) -> bool {
         let mut waiters = self.waiting.values().flatten();
-        waiters.any(|waiter| waiter.outbox.has_messages())
+        self.has_queued() || waiters.any(|waiter| waiter.outbox.has_messages())
+    }
+
+    pub(super) fn has_queued(&self) -> bool {
+        !self.queued.is_empty()
     }
 }
 
@@ -87,6 +93,26 @@ impl Driver {
         self.awaits_first_message = outbox.role.holders() != Some(0);
         let done = Some(done);
         self.open_or_block(Waiter { outbox, done });
+    }
+
+    /// Sends the contents of outboxes that have got messages.
+    ///
+    /// Only a few flows are opened in one turn, so that a burst to thousands of roles delays neither the open flows nor anything else.
+    #[inline]
+    pub(super) fn send_outboxes(&mut self, outboxes: impl Iterator<Item = Arc<Outbox>>) {
+        for outbox in outboxes {
+            if outbox.is_open() || outbox.role.name.as_str().starts_with(INTERNAL_PREFIX) {
+                self.send_outbox(&outbox);
+            } else {
+                self.blocked.queued.push_back(outbox);
+            }
+        }
+        for _ in 0..OPENINGS_PER_TURN {
+            let Some(outbox) = self.blocked.queued.pop_front() else {
+                return;
+            };
+            self.send_outbox(&outbox);
+        }
     }
 
     /// Opens the flow of an outbox that has messages.
@@ -217,4 +243,6 @@ fn receiver_of(why: &OpenFlowError) -> Option<NodeId> {
     }
 }
 
+/// About a millisecond of work.
+const OPENINGS_PER_TURN: usize = 32;
 const REVIEW_EVERY: Duration = Duration::from_secs(1);

@@ -24,23 +24,20 @@ impl Driver {
     pub(super) fn begin_sharing(&self) {
         let limits = &self.shared.limits;
         // Replay is for single roles, and members must tolerate a shared outbox beyond the window.
-        let is_possible = limits.replay_bytes == 0 && limits.payload_bytes_max >= OVERRUN_BYTES_MAX;
-        if is_possible && !self.shared.shares_flows() {
-            let names = self.engine.registered_names();
-            self.shared
-                .share_flows(names.map(|name| (name, self.engine.is_name_held(name))));
+        if limits.replay_bytes == 0 && limits.payload_bytes_max >= OVERRUN_BYTES_MAX {
+            self.shared.share_flows();
         }
     }
 
     /// Tells the senders that the nodes which hold or observe a role or pattern have changed.
+    ///
+    /// It precedes the update of the roles in use, so that a role that comes into use meanwhile misses neither.
     pub(super) fn update_sharing(&self, registered: &RoleName) {
-        if self.shared.shares_flows() {
-            let observed = registered.observed();
-            let name = observed.as_ref().unwrap_or(registered);
-            let is_held = self.engine.is_name_held(name);
-            self.shared.sharing().set_registered(name, is_held);
-            self.shared.registrations_changed.notify_waiters();
-        }
+        let observed = registered.observed();
+        let name = observed.as_ref().unwrap_or(registered);
+        let is_held = self.engine.is_name_held(name);
+        self.shared.sharing().set_registered(name, is_held);
+        self.shared.registrations_changed.notify_waiters();
     }
 
     /// Holds back a flow that has just been opened, if a shared message of its role is on its way.

@@ -79,16 +79,17 @@ impl Shared {
         self.shares_flows.load(Ordering::Acquire)
     }
 
-    /// Begins to share flows. The arguments are those of [`Sharing::set_registered`], for all names.
-    pub(crate) fn share_flows<'a>(
-        &self,
-        names: impl Iterator<Item = (&'a RoleName, Option<bool>)>,
-    ) {
-        let mut sharing = self.sharing();
-        for (name, is_held) in names {
-            sharing.set_registered(name, is_held);
-        }
+    pub(crate) fn share_flows(&self) {
         self.shares_flows.store(true, Ordering::Release);
+    }
+
+    /// The roles with this prefix that some node holds.
+    pub(crate) fn roles_under(&self, prefix: &str) -> Result<Vec<RoleName>, ClosedReason> {
+        let registry = self.registry.lock();
+        match registry.closing {
+            Some(reason) => Err(reason),
+            None => Ok(registry.sharing.roles_under(prefix)),
+        }
     }
 
     /// Locks the registry for its part that concerns shared flows.
@@ -191,9 +192,15 @@ impl Registry {
             outbox.close();
             return outbox;
         }
-        let is_held = !outbox.role.is_pattern && self.sharing.is_held(name);
-        if is_held && outbox.has_default_options() && !shared.startable.has(name) {
-            // The first sender need not wait for the driver to look up the holders.
+        // In these two cases, the first sender need not wait for the driver to look up the holders.
+        if self.sharing.is_unheard(name) {
+            outbox.role.set_holders(Vec::new());
+        } else if shared.shares_flows()
+            && outbox.has_default_options()
+            && !outbox.role.is_pattern
+            && self.sharing.is_held(name)
+            && !shared.startable.has(name)
+        {
             outbox.set_stage(Stage::Idle);
         }
         self.outboxes.insert(key, Arc::clone(&outbox));

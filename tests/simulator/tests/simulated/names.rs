@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use rolecast::{Loss, Node, NotSent, SendError, SlowReceivers, Subscription, TrySendError};
+use futures_util::FutureExt as _;
+use rolecast::{Limits, Loss, Node, NotSent, SendError, SlowReceivers, Subscription, TrySendError};
 use rolecast_sim::{Check, Sim, secs};
 
 use crate::check;
@@ -319,4 +320,53 @@ fn a_subscription_that_a_shared_flow_has_passed_by_is_told_and_its_neighbour_is_
             }
         });
     }
+}
+
+#[test]
+fn messages_that_wait_for_flows_are_bounded_and_keep_their_order() {
+    const USERS: usize = 100;
+    Check::new().seeds(0..1).run(|sim| async move {
+        let limits = Limits {
+            session_bytes_max: 1 << 20,
+            ..Limits::default()
+        };
+        let sender = sim.builder().limits(limits).start().await.unwrap();
+        let receiver = sim.builder().start().await.unwrap();
+        sim.meet([&sender, &receiver]).await;
+        let mut users = Vec::new();
+        for number in 0..USERS {
+            users.push(receiver.subscribe(format!("user:{number}")).await.unwrap());
+        }
+        use_many_roles(&sim, &sender).await;
+        // The driver does not run during this loop.
+        let accepted = (0..10_000).take_while(|index: &usize| {
+            let user = sender.channel(format!("user:{}", index % USERS));
+            user.try_send(format!("{index:1000}")).is_ok()
+        });
+        let count = accepted.count();
+        assert!((500..=1 << 10).contains(&count), "{count} were accepted");
+        for index in 0..count {
+            let message = users[index % USERS].next().await.unwrap().unwrap();
+            assert_eq!(message.payload(), &format!("{index:1000}"));
+        }
+        sender.channel("user:0").try_send("room again").unwrap();
+    });
+}
+
+#[test]
+fn a_publish_to_a_new_role_that_nobody_receives_does_not_wait() {
+    check(|sim| async move {
+        let nodes = sim.start(2).await;
+        sim.sleep(secs(3)).await;
+        let user = nodes[0].channel("user:17");
+        let published = user.publish("offline").into_future().now_or_never();
+        assert_eq!(published.unwrap().unwrap().holders(), 0);
+        let mut subscription = nodes[1].subscribe("user:*").await.unwrap();
+        subscription.announced().await.unwrap();
+        user.publish("online").await.unwrap();
+        assert_eq!(
+            subscription.next().await.unwrap().unwrap().payload(),
+            "online"
+        );
+    });
 }
