@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Holder;
+use tokio::sync::Notify;
 
 use crate::error::ClosedReason;
 use crate::node::driver::command::Command;
@@ -33,6 +34,8 @@ pub(crate) struct Role {
     pub(crate) ordered_line: Line,
     /// When a message in total order last got its position, or the holders for which one waits last read.
     pub(crate) ordered_at_us: AtomicU64,
+    /// Wakes the senders that wait for a shared flow, which a new registration may make the role leave.
+    pub(crate) registrations_changed: Notify,
     list: watch::Sender<Option<HolderList>>,
 }
 
@@ -95,6 +98,7 @@ impl Role {
             is_starting: AtomicBool::new(false),
             ordered_at_us: AtomicU64::new(0),
             ordered_line: Line::default(),
+            registrations_changed: Notify::new(),
             list: watch::Sender::new(None),
         }
     }
@@ -144,6 +148,7 @@ impl Role {
             *list = Some(holders.into());
             changed
         });
+        self.registrations_changed.notify_waiters();
     }
 
     /// Asks the driver to keep the holders up to date, and returns a watch on them, which is `None` until the first update.

@@ -20,7 +20,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rolecast_membership::{Epoch, NodeId, Record};
 use rolecast_protocol::Limits;
-use tokio::sync::Notify;
 
 use self::calls::CallBudget;
 pub(crate) use self::calls::CallPermit;
@@ -55,8 +54,6 @@ pub(crate) struct Shared {
     queue: Mutex<WorkQueue>,
     registry: Mutex<Registry>,
     shares_flows: AtomicBool,
-    /// Wakes the senders that wait for a shared flow, whose roles may have got other receivers.
-    pub(crate) registrations_changed: Notify,
     calls: CallBudget,
     executor: Executor,
     lifecycle: Lifecycle,
@@ -96,7 +93,6 @@ impl Shared {
             queue: Mutex::default(),
             registry: Mutex::default(),
             shares_flows: AtomicBool::new(false),
-            registrations_changed: Notify::new(),
             calls: CallBudget::new(identity.epoch),
             executor: Executor::default(),
             lifecycle: Lifecycle::default(),

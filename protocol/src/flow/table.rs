@@ -85,7 +85,7 @@ impl<V> FlowTable<V> {
     }
 
     /// The flows of messages, without those of large payloads.
-    pub(crate) fn ordinary(&self) -> impl Iterator<Item = (FlowId, &V)> {
+    pub(crate) fn ordinary(&self) -> impl DoubleEndedIterator<Item = (FlowId, &V)> {
         let entries = self.0.range(..self.position(FlowId::LARGE_FIRST));
         entries.map(|(id, value)| (*id, &**value))
     }

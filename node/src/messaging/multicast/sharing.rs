@@ -243,7 +243,8 @@ async fn append_with_room(
     Payload { bytes, headers }: &Payload,
 ) -> Result<Option<Receipt>, NotSent> {
     let shared = &channel.shared;
-    let role = &channel.destination()?.role.name;
+    let own = &channel.destination()?.role;
+    let role = &own.name;
     let route = || (shared.route(role)).filter(|route| Arc::ptr_eq(&route.outbox, outbox));
     let append = async {
         let turn = outbox.line.enter(|time| shared.pause(time)).await;
@@ -254,7 +255,7 @@ async fn append_with_room(
     };
     let leave = async {
         loop {
-            let mut changed = pin!(shared.registrations_changed.notified());
+            let mut changed = pin!(own.registrations_changed.notified());
             changed.as_mut().enable();
             if route().is_none() {
                 return;

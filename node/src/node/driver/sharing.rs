@@ -37,7 +37,6 @@ impl Driver {
         let name = observed.as_ref().unwrap_or(registered);
         let is_held = self.engine.is_name_held(name);
         self.shared.sharing().set_registered(name, is_held);
-        self.shared.registrations_changed.notify_waiters();
     }
 
     /// Holds back a flow that has just been opened, if a shared message of its role is on its way.

@@ -323,7 +323,7 @@ impl Sender {
             flow.slow() == SlowMembers::WaitUnlessStuck
                 && members.any(|(holder, own)| own.acked < flow.next - 1 && is_wanted(holder))
         });
-        flows.map(|(id, _)| id).max()
+        flows.map(|(id, _)| id).next_back()
     }
 
     /// Refuses a flow for which this node or a holder has no room at all, and names the node that has most unread flows.
