@@ -237,6 +237,12 @@ impl Engine {
         self.cx.links.forwarded
     }
 
+    /// The roles that match a pattern and have holders, each with the pattern's scope.
+    #[must_use]
+    pub fn matching(&self, pattern: &RoleName) -> Vec<RoleName> {
+        self.cx.group.roles_matching(pattern)
+    }
+
     /// How this node reaches a peer at this moment.
     #[must_use]
     pub fn reach(&self, peer: NodeId) -> Reach {

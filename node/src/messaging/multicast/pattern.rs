@@ -9,16 +9,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::RoleName;
 use rolecast_protocol::Payload;
-use tokio::sync::SemaphorePermit;
+use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::receipt::Receipt;
 use super::{Outbox, check_key, reserve, take_turn};
-use crate::error::{NoAnswer, NotSent, SendError, Unknown};
+use crate::error::{ClosedReason, NoAnswer, NotSent, SendError, Unknown};
 use crate::messaging::calls::request_all::Answers;
 use crate::messaging::calls::request_all::PendingRequestAll;
 use crate::messaging::calls::request_all::Question;
 use crate::messaging::channel::Channel;
+use crate::node::driver::command::Command;
+use crate::node::shared::Shared;
 use crate::runtime::line::Turn;
 
 /// Sends to all holders of all matching roles. If one role has no room in time, nothing is sent.
@@ -116,16 +118,12 @@ pub(crate) async fn request_all(
     Ok(answers)
 }
 
-/// The outboxes of the roles that the channel's pattern stands for. Some may have no holder in its scope.
-fn outboxes(channel: &Channel) -> Result<Vec<Arc<Outbox>>, NotSent> {
+/// The outboxes of the roles that the channel's pattern stands for.
+async fn outboxes(channel: &Channel) -> Result<Vec<Arc<Outbox>>, NotSent> {
     let outbox = channel.destination()?;
-    let pattern = &outbox.role.name;
-    let prefix = pattern.prefix().expect("the caller sends to a pattern");
-    let place = pattern.place();
-    let roles = channel.shared.roles_under(prefix)?.into_iter();
-    let roles = roles.filter_map(|role| role.narrowed(&place).ok());
+    let roles = matching(&channel.shared, &outbox.role.name).await?;
     let outbox = |role| channel.shared.outbox(role, outbox.mode, outbox.policy);
-    Ok(roles.map(outbox).collect())
+    Ok(roles.into_iter().map(outbox).collect())
 }
 
 /// The outboxes of the roles that the channel's pattern stands for, once each has had room for a message.
@@ -137,7 +135,7 @@ async fn outboxes_with_room(
     deadline: Option<Instant>,
 ) -> Result<Vec<Arc<Outbox>>, NotSent> {
     for _ in 0..ATTEMPTS_MAX {
-        let outboxes = outboxes(channel)?;
+        let outboxes = outboxes(channel).await?;
         let mut waited = false;
         for outbox in &outboxes {
             let at_once = Some(Instant::now());
@@ -155,7 +153,18 @@ async fn outboxes_with_room(
             return Ok(outboxes);
         }
     }
-    outboxes(channel)
+    outboxes(channel).await
+}
+
+async fn matching(shared: &Shared, pattern: &RoleName) -> Result<Vec<RoleName>, ClosedReason> {
+    // Only the driver knows where the holders are.
+    if let Some(prefix) = pattern.prefix().filter(|_| !pattern.is_narrowed()) {
+        return shared.roles_under(prefix);
+    }
+    let (done, roles) = oneshot::channel();
+    let pattern = pattern.clone();
+    shared.submit(Command::Matching { pattern, done })?;
+    roles.await.map_err(|_| shared.closed_reason())
 }
 
 /// Reserves room in each outbox whose role has a holder, in the order of their names, so that two senders cannot deadlock.

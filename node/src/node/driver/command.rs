@@ -81,6 +81,11 @@ pub(crate) enum Command {
         role: Arc<Role>,
         done: Option<oneshot::Sender<Vec<NodeId>>>,
     },
+    /// List the roles that match this pattern and have a holder.
+    Matching {
+        pattern: RoleName,
+        done: oneshot::Sender<Vec<RoleName>>,
+    },
     /// Change this node's description.
     Describe {
         change: DescriptionChange,
@@ -282,6 +287,9 @@ impl Driver {
                 self.refresh_holders(&role);
                 // The caller may have gone.
                 drop(done.map(|done| done.send(self.engine.holders(&role.name))));
+            }
+            Command::Matching { pattern, done } => {
+                drop(done.send(self.engine.matching(&pattern)));
             }
             Command::Describe { change, done } => drop(done.send(self.describe(change))),
             Command::Open { outbox, done } => self.on_open(outbox, done),
