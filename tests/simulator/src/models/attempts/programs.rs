@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rolecast::{Job, KeptStart, Node, Worker};
+use rolecast::{Job, JobPhase, KeptStart, Node, Worker};
 use rolecast_sim::{millis, secs};
 use tokio::time::{sleep, timeout};
 
@@ -147,7 +147,14 @@ impl World {
         for (index, position) in positions.into_iter().enumerate() {
             let ticket = client.ticket(format!("{QUEUE}@{position}"));
             let _ = ticket.result().await;
-            let status = ticket.job_status().await.ok();
+            let mut status = ticket.job_status().await.ok();
+            // An attempt runs on after its job has expired or was replaced.
+            while (status.as_ref()).is_some_and(|status| status.phase == JobPhase::Running)
+                && self.sim.now() < self.faults_end_at + secs(900)
+            {
+                sleep(secs(2)).await;
+                status = ticket.job_status().await.ok();
+            }
             self.history().sends[index].status = status;
         }
         // A program that was told to stop may still be at work.
