@@ -59,7 +59,8 @@ impl Calls {
             .ok_or(CallError::NoHolder)?;
         let at = Recipient { node, epoch };
         let session = cx.links.get(at.node).and_then(|peer| peer.session.as_ref());
-        let queued = session.map_or(0, |session| session.stream(StreamName::Data).bytes());
+        let data = session.map(|session| session.stream(StreamName::Data));
+        let queued = data.map_or(0, |data| data.bytes_for_calls(cx.limits.session_bytes_max));
         let role = role_at(cx, node, &target);
         let waiting = queued.max(self.windows.waiting_bytes(Origin { node, epoch }, &role));
         if waiting > 0 && waiting + bytes > cx.limits.session_bytes_max && !is_urgent {

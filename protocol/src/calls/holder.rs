@@ -257,7 +257,8 @@ impl Calls {
             .links
             .get(to.origin.node)
             .and_then(|peer| peer.session.as_ref());
-        let waiting = session.map_or(0, |session| session.stream(StreamName::Data).bytes());
+        let data = session.map(|session| session.stream(StreamName::Data));
+        let waiting = data.map_or(0, |data| data.bytes_for_calls(cx.limits.session_bytes_max));
         if waiting > 0 && waiting + bytes > cx.limits.session_bytes_max {
             self.pending.note_full(to.origin.node);
             return Err(ReplyError::Full);

@@ -65,6 +65,8 @@ pub(crate) struct Stream {
     plain: usize,
     /// Bytes of those frames.
     plain_bytes: usize,
+    /// Bytes of the frames with `Cargo::Own`.
+    own_bytes: usize,
     /// How many frames were received from the peer.
     received: u64,
     /// When the last frame was received.
@@ -193,6 +195,7 @@ impl Stream {
             bytes: 0,
             plain: 0,
             plain_bytes: 0,
+            own_bytes: 0,
             received: 0,
             received_at: None,
             unacknowledged_bytes: 0,
@@ -288,6 +291,8 @@ impl Stream {
         if frame.cargo == Cargo::Plain {
             self.plain += 1;
             self.plain_bytes += frame.len_bytes();
+        } else if let Cargo::Own { .. } = frame.cargo {
+            self.own_bytes += frame.len_bytes();
         }
     }
 
@@ -296,6 +301,8 @@ impl Stream {
         if frame.cargo == Cargo::Plain {
             self.plain -= 1;
             self.plain_bytes -= frame.len_bytes();
+        } else if let Cargo::Own { .. } = frame.cargo {
+            self.own_bytes -= frame.len_bytes();
         }
     }
 
@@ -463,7 +470,6 @@ impl Stream {
         for part in [std::mem::take(&mut self.queue), waiting] {
             self.handed_to_link = runs.queue.len();
             for queued in part {
-                let bytes = queued.frame.len_bytes();
                 let drops = match queued.frame.cargo {
                     Cargo::Skipped => true,
                     Cargo::Forwarded { key, .. } if without_set.contains(&key) => true,
@@ -496,7 +502,7 @@ impl Stream {
                     Cargo::Set { key, version } => dropped.sets.push((key, version)),
                     _ => {}
                 }
-                self.bytes -= bytes;
+                self.count_out(&queued.frame);
                 runs.drop_frame(queued);
             }
             runs.close();
@@ -569,6 +575,11 @@ impl Stream {
     /// Bytes kept for the peer.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The bytes that count against this limit for calls and replies. Multicasts to many roles can fill a session, so they count only in part.
+    pub(crate) fn bytes_for_calls(&self, bytes_max: usize) -> usize {
+        self.bytes - self.own_bytes.min(bytes_max / 4)
     }
 
     /// The number and the bytes of the queued frames with `Cargo::Plain`, most of which are answers.
