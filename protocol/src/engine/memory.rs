@@ -1,4 +1,4 @@
-//! Keeps what the engine holds within the memory that its driver allows.
+//! Keeps what the engine holds within the memory that its driver allows, and the unread messages of all flows within a few dozen windows.
 //!
 //! The engine drops nothing for that. It narrows the window of all flows from and to this node, and refuses calls to inboxes that are not read.
 //! A sender's window only paces it, so what a member accepts and retains for others stays as its hello has promised.
@@ -37,6 +37,11 @@ impl Engine {
         cx.room_bytes = allowance.saturating_sub(fit.used_bytes);
         // The first term acts before many flows have filled their windows, because their senders may have queued much already.
         let fair = (allowance / (2 * busy_flows + 2)).min(cx.room_bytes / ROOM_WINDOWS);
+        // Without an allowance too, the memory must not grow with the flows. Each keeps its share, whatever the others hold.
+        let budget = cx.limits.flow_window_bytes.saturating_mul(WINDOWS_IN_ALL);
+        let unused = budget.saturating_sub(fit.used_bytes);
+        let share = (budget / (busy_flows + 1)).max(unused / ROOM_WINDOWS);
+        let fair = fair.min(share);
         let before = cx.window_bytes;
         cx.window_bytes = next_window(before, fair, cx.limits.flow_window_bytes);
         fit.window_bytes = cx.window_bytes;
@@ -120,6 +125,8 @@ fn next_window(present: usize, fair: usize, configured: usize) -> usize {
     }
 }
 
+/// The flows of a node share about this many windows.
+const WINDOWS_IN_ALL: usize = 32;
 /// The free memory has room for this many windows.
 const ROOM_WINDOWS: usize = 8;
 /// A flow takes a whole batch as long as its window is not full, so a narrower one would save little.

@@ -46,10 +46,10 @@ impl Driver {
         let memory = &self.shared.memory;
         memory.review_peak();
         let pause = match memory.limit() {
-            Some(_) => REVIEW_INTERVAL + REVIEW_PAUSE_PER_FLOW * fit.flows as u32,
+            Some(_) => REVIEW_INTERVAL,
             None => UNLIMITED_REVIEW_INTERVAL,
         };
-        self.memory.due_at = self.now + pause;
+        self.memory.due_at = self.now + pause + REVIEW_PAUSE_PER_FLOW * fit.flows as u32;
         self.report_shortage();
     }
 
@@ -82,7 +82,7 @@ impl Driver {
 const REVIEW_INTERVAL: Duration = Duration::from_millis(5);
 /// About fifty times as long as it takes to measure one flow.
 const REVIEW_PAUSE_PER_FLOW: Duration = Duration::from_micros(2);
-/// Without a limit, only the metrics and the reports need the measurement.
-const UNLIMITED_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Without a limit, it does no harm if the windows narrow a little late.
+const UNLIMITED_REVIEW_INTERVAL: Duration = Duration::from_millis(100);
 /// A change is reported only when it has lasted this long, so that a burst causes no warning.
 const REPORTED_AFTER: Duration = Duration::from_secs(2);

@@ -370,3 +370,64 @@ fn a_publish_to_a_new_role_that_nobody_receives_does_not_wait() {
         );
     });
 }
+
+#[test]
+fn the_unread_messages_of_many_roles_take_a_few_dozen_windows() {
+    const WINDOW_BYTES: usize = 128 << 10;
+    Check::new().seeds(0..1).run(|sim| async move {
+        let limits = Limits {
+            flow_window_bytes: WINDOW_BYTES,
+            ..Limits::default()
+        };
+        let sender = sim.builder().limits(limits.clone()).start().await.unwrap();
+        let receiver = sim.builder().limits(limits).start().await.unwrap();
+        sim.meet([&sender, &receiver]).await;
+        let mut users = receiver.subscribe("user:*").await.unwrap();
+        users.announced().await.unwrap();
+        let mut count = 0;
+        for number in (0..100).cycle() {
+            let user = sender.channel(format!("user:{number}"));
+            if user
+                .publish(vec![0; 4 << 10])
+                .timeout(secs(1))
+                .await
+                .is_err()
+            {
+                break;
+            }
+            count += 1;
+            sim.sleep(secs(1) / 250).await;
+        }
+        let windows = count * (4 << 10) / WINDOW_BYTES;
+        assert!(windows < 64, "{windows} windows were accepted");
+        for _ in 0..count {
+            users.next().await.unwrap().unwrap();
+        }
+    });
+}
+
+#[test]
+fn multicasts_to_many_roles_leave_room_for_requests() {
+    Check::new().seeds(0..1).run(|sim| async move {
+        let limits = Limits {
+            session_bytes_max: 1 << 20,
+            ..Limits::default()
+        };
+        let sender = sim.builder().limits(limits).start().await.unwrap();
+        let receiver = sim.builder().start().await.unwrap();
+        sim.meet([&sender, &receiver]).await;
+        let _users = receiver.subscribe("user:*").await.unwrap();
+        let mut requests = receiver.subscribe("echo").await.unwrap();
+        requests.announced().await.unwrap();
+        tokio::spawn(async move {
+            while let Some(Ok(request)) = requests.next().await {
+                request.reply("").await.unwrap();
+            }
+        });
+        for number in 0..100 {
+            let user = sender.channel(format!("user:{number}"));
+            user.publish(vec![0; 30_000]).await.unwrap();
+        }
+        sender.channel("echo").request("").await.unwrap();
+    });
+}
