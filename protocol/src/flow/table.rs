@@ -80,7 +80,15 @@ impl<V> FlowTable<V> {
         self.find(*id).is_ok()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// The number of flows.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether there is no flow.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 

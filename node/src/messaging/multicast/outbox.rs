@@ -3,6 +3,7 @@
 //! Appending takes one lock, held for a copy of the payload, and no allocation.
 //! The driver is woken when the outbox goes from empty to non-empty. Everything appended until it runs travels as one batch, so the load decides how large batches are.
 //! A semaphore of bytes bounds the outbox. Its permits return when the engine has taken the batch, so a full window holds the senders back, in arrival order.
+//! The driver narrows an outbox by raising the permits that a byte takes, so an empty outbox always has room for one message.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -39,8 +40,8 @@ pub(crate) struct Outbox {
     /// The senders that could not append their messages at once.
     pub(crate) line: Line,
     room: Semaphore,
-    /// The room that the driver has taken away until the flow goes on.
-    withheld: AtomicUsize,
+    /// How many permits of the room a byte takes.
+    weight: AtomicUsize,
     /// One permit for each large payload that may be in flight.
     large_permits: Arc<Semaphore>,
     /// How many senders wait for such a permit.
@@ -55,8 +56,19 @@ pub(crate) struct Outbox {
 /// What the driver takes out of an outbox, in order.
 pub(crate) struct OutboxEntry {
     pub(crate) content: Content,
-    /// The room it takes up, in bytes, to be released when the engine has taken it.
+    /// The room it takes up, to be released when the engine has taken it.
     pub(crate) cost: usize,
+}
+
+impl OutboxEntry {
+    /// The memory that it holds.
+    pub(crate) fn bytes(&self) -> usize {
+        match &self.content {
+            Content::Batch(batch) => batch.cost_bytes(),
+            Content::RequestAll(request) => request.question.payload.bytes.len(),
+            Content::Large(_) => 0,
+        }
+    }
 }
 
 pub(crate) enum Content {
@@ -106,7 +118,7 @@ impl Outbox {
             node,
             line: Line::default(),
             room: Semaphore::new(CAPACITY_BYTES),
-            withheld: AtomicUsize::new(0),
+            weight: AtomicUsize::new(1),
             large_permits: Arc::new(Semaphore::new(LARGE_OPEN_MAX)),
             large_waiters: AtomicUsize::new(0),
             open: AtomicBool::new(false),
@@ -185,7 +197,7 @@ impl Outbox {
     /// Reserves room for a payload, without waiting.
     #[inline]
     pub(crate) fn try_reserve(&self, payload_bytes: usize) -> Option<SemaphorePermit<'_>> {
-        self.room.try_acquire_many(cost(payload_bytes)).ok()
+        self.room.try_acquire_many(self.cost(payload_bytes)).ok()
     }
 
     /// Reserves room for a payload; waiters are served in order.
@@ -193,7 +205,7 @@ impl Outbox {
         &self,
         payload_bytes: usize,
     ) -> Result<SemaphorePermit<'_>, NotSent> {
-        match self.room.acquire_many(cost(payload_bytes)).await {
+        match self.room.acquire_many(self.cost(payload_bytes)).await {
             Ok(permit) => Ok(permit),
             Err(_) => Err(self.failure()),
         }
@@ -370,30 +382,36 @@ impl Outbox {
 
     /// Releases the room of messages that the engine has taken.
     pub(crate) fn release(&self, cost: usize) {
-        // Only the driver uses `withheld`.
-        let withheld = self.withheld.load(Ordering::Relaxed);
-        self.withheld.store(0, Ordering::Relaxed);
-        self.room.add_permits(cost + withheld);
+        self.room.add_permits(cost);
     }
 
-    /// How much of its room is in use.
+    /// The memory of the messages that the driver has not taken.
     pub(crate) fn bytes(&self) -> usize {
-        let unused = self.room.available_permits() + self.withheld.load(Ordering::Relaxed);
-        CAPACITY_BYTES.saturating_sub(unused)
+        let buffered = self.buffered.lock();
+        let sealed: usize = buffered.entries.iter().map(OutboxEntry::bytes).sum();
+        sealed + buffered.builder.len_bytes()
     }
 
-    /// How much it holds, if that is less than a batch and further senders are about to add to it.
+    /// How much of its room is in use, if that is less than a batch and further senders are about to add to it.
     pub(crate) fn filling_bytes(&self) -> Option<usize> {
-        let bytes = (!self.line.is_empty()).then(|| self.bytes());
+        let used = || CAPACITY_BYTES - self.room.available_permits();
+        let bytes = (!self.line.is_empty()).then(used);
         bytes.filter(|bytes| *bytes < BATCH_BYTES_FULL)
     }
 
-    /// Withholds the unused room beyond this size, until the next [`release`](Self::release).
-    pub(crate) fn narrow(&self, bytes: usize) {
-        let withheld = self.withheld.load(Ordering::Relaxed);
-        let excess = CAPACITY_BYTES.saturating_sub(bytes + withheld);
-        let taken = self.room.forget_permits(excess);
-        self.withheld.store(withheld + taken, Ordering::Relaxed);
+    /// Limits what further messages may add up to: to its share among so many open flows, and to `bytes_max`.
+    pub(crate) fn narrow(&self, flows: usize, bytes_max: usize) {
+        let weight = CAPACITY_BYTES.div_ceil(bytes_max.max(1));
+        let weight = weight.max(flows.div_ceil(FULL_OUTBOXES_MAX));
+        self.weight.store(weight, Ordering::Relaxed);
+    }
+
+    /// The room that one message takes up; a large one takes all of it, but no more.
+    #[inline]
+    fn cost(&self, payload_bytes: usize) -> u32 {
+        let weight = self.weight.load(Ordering::Relaxed);
+        let cost = (payload_bytes + MESSAGE_OVERHEAD_BYTES).saturating_mul(weight);
+        cost.min(CAPACITY_BYTES) as u32
     }
 
     /// The flow of the engine, while it is open.
@@ -441,6 +459,7 @@ impl Outbox {
         buffered.builder = BatchBuilder::new();
         buffered.entries = VecDeque::new();
         buffered.last = 0;
+        self.weight.store(1, Ordering::Relaxed);
         true
     }
 
@@ -544,14 +563,11 @@ impl Buffered {
     }
 }
 
-/// The room that one message takes up; a large one takes all of it, but no more.
-fn cost(payload_bytes: usize) -> u32 {
-    (payload_bytes + MESSAGE_OVERHEAD_BYTES).min(CAPACITY_BYTES) as u32
-}
-
 /// The capacity of an outbox: four full batches.
 /// One can be built while others are sent, and QUIC gets enough at once to fill its sends to the kernel; with two batches these are only half full.
 const CAPACITY_BYTES: usize = 4 * BATCH_BYTES_FULL;
+/// The outboxes of all open flows together hold as much as this many full ones.
+const FULL_OUTBOXES_MAX: usize = 512;
 /// The memory of an outbox without its messages, with its role and its sequence.
 const OUTBOX_BYTES: usize = size_of::<Outbox>() + size_of::<Role>() + size_of::<Sequence>();
 /// What a message costs beyond its payload, so that empty messages are bounded too.

@@ -74,6 +74,7 @@ impl Flows {
             overrun_cost: 0,
         };
         self.flows.insert(id, flow);
+        outbox.narrow(self.flows.len(), usize::MAX);
     }
 
     /// Ends a flow, unless messages wait for it; returns whether it did.
@@ -217,18 +218,24 @@ impl Flows {
 
     /// What waits in the outboxes of the flows without room.
     pub(super) fn blocked_bytes(&self) -> usize {
-        self.blocked_outboxes().map(Outbox::bytes).sum()
+        let taken = |flow: &Flow| flow.entries.iter().map(OutboxEntry::bytes).sum::<usize>();
+        let waiting = |flow| taken(flow) + flow.outbox.bytes();
+        self.blocked().map(waiting).sum()
     }
 
-    /// Lets no more into those outboxes than a window, until their flows go on.
-    pub(super) fn narrow_blocked(&self, window_bytes: usize) {
-        self.blocked_outboxes()
-            .for_each(|outbox| outbox.narrow(window_bytes));
+    /// Gives the outbox of each flow its share of the memory, and no more than a window if the flow has no room.
+    pub(super) fn narrow_outboxes(&self, window_bytes: usize) {
+        let flows = self.flows.len();
+        for flow in self.flows.values() {
+            flow.outbox.narrow(flows, usize::MAX);
+        }
+        for flow in self.blocked() {
+            flow.outbox.narrow(flows, window_bytes);
+        }
     }
 
-    fn blocked_outboxes(&self) -> impl Iterator<Item = &Outbox> {
-        let blocked = self.full.iter().filter_map(|id| self.flows.get(id));
-        blocked.map(|flow| &*flow.outbox)
+    fn blocked(&self) -> impl Iterator<Item = &Flow> {
+        self.full.iter().filter_map(|id| self.flows.get(id))
     }
 
     /// Requeues an entry for which the engine has no room.
@@ -242,7 +249,7 @@ impl Flows {
     /// Whether the engine has taken all that the open flows were given.
     pub(super) fn is_empty(&self) -> bool {
         self.flows.values().all(|flow| flow.entries.is_empty())
-            && !self.blocked_outboxes().any(Outbox::has_messages)
+            && !self.blocked().any(|flow| flow.outbox.has_messages())
     }
 }
 

@@ -42,7 +42,7 @@ impl Driver {
         let allowance = charge.allowance().saturating_sub(in_outboxes);
         let fit = self.engine.fit_memory(self.now, allowance);
         charge.set(fit.used_bytes + in_outboxes);
-        self.flows.narrow_blocked(fit.window_bytes);
+        self.flows.narrow_outboxes(fit.window_bytes);
         let memory = &self.shared.memory;
         memory.review_peak();
         let pause = match memory.limit() {

@@ -431,3 +431,37 @@ fn multicasts_to_many_roles_leave_room_for_requests() {
         sender.channel("echo").request("").await.unwrap();
     });
 }
+
+#[test]
+fn the_messages_that_wait_to_be_sent_do_not_grow_with_the_roles() {
+    const ROLES: usize = 1_500;
+    Check::new().seeds(0..1).run(|sim| async move {
+        let limits = Limits {
+            flow_window_bytes: 256 << 10,
+            ..Limits::default()
+        };
+        let sender = sim.builder().limits(limits).start().await.unwrap();
+        let receiver = sim.builder().start().await.unwrap();
+        let mut subscriptions = Vec::new();
+        let mut users = Vec::new();
+        for number in 0..ROLES {
+            let role = format!("user:{number}");
+            subscriptions.push(receiver.subscribe(&role).await.unwrap());
+            users.push(sender.channel(role));
+        }
+        sim.meet([&sender, &receiver]).await;
+        for user in &users {
+            user.publish("").await.unwrap();
+        }
+        sim.sleep(secs(1) / 2).await;
+        let payload = rolecast::Bytes::from(vec![0; 16 << 10]);
+        let mut bytes = 0;
+        for user in &users {
+            while user.try_send(payload.clone()).is_ok() {
+                bytes += payload.len();
+            }
+        }
+        let mebibytes = bytes >> 20;
+        assert!((64..=128).contains(&mebibytes), "{mebibytes} MiB wait");
+    });
+}
