@@ -43,7 +43,11 @@ async function pauseAfter(busyMs: number): Promise<void> {
   } else {
     await pollSockets();
     const pauseMs = Math.min(busyMs * PAUSE_PER_BUSY_MS, PAUSE_MS_MAX);
-    if (pauseMs >= 1) await sleep(pauseMs);
+    if (pauseMs >= 1) {
+      await sleep(pauseMs);
+      // A handler that began here would block the timers that are due with this one.
+      await pollSockets();
+    }
   }
   busySince = undefined;
   pause = undefined;

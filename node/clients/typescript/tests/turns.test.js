@@ -51,3 +51,21 @@ test("timers run between the jobs of a batch", async (t) => {
   await mesh.work("jobs", () => handle() && mesh.drain(), { atOnce: COUNT });
   check();
 });
+
+test("timers run between handlers that begin between two other timers", async (t) => {
+  for (const ms of [2, 3, 7]) {
+    const interval = setInterval(() => {}, ms);
+    t.after(() => clearInterval(interval));
+  }
+  const messages = Array.from({ length: 150 }, () => ({ payload: "x" }));
+  const url = await mockNode(t, (_, response) => sendJson(response, { messages, next: null }));
+  let handled = 0;
+  let timers = 0;
+  for await (const _ of new Mesh(url).kept("orders").read()) {
+    assert.equal(timers, handled++);
+    setTimeout(() => timers++);
+    // The pause after a long handler ends in a timer.
+    block(handled % 3 === 0 ? 21 : 11);
+  }
+  assert.equal(handled, messages.length);
+});
