@@ -317,6 +317,7 @@ impl Engine {
         repair::missing::tick(cx, sender, receiver, ordering, now);
         sender.end_leaving(cx, now);
         sender.tick_closing(now);
+        sender.review_full_sessions(cx);
         sender.review_stuck(cx, now);
         repair::missing::notify_lagging(cx, receiver);
         receiver.tick(cx, now);

@@ -11,6 +11,7 @@ mod ids;
 pub(crate) mod large;
 pub(crate) mod own_safety;
 pub(crate) mod progress;
+mod refused;
 pub(crate) mod send;
 pub(crate) mod slow;
 mod snapshot;
@@ -19,7 +20,7 @@ mod stuck;
 mod transit;
 pub(crate) mod undelivered;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -41,6 +42,7 @@ use crate::sender::history::History;
 use crate::sender::ids::FlowIds;
 use crate::sender::large::{EvictionNotices, Outgoing};
 use crate::sender::progress::{LostMember, Members, Progress, State};
+use crate::sender::refused::Refused;
 use crate::sender::slow::Eviction;
 use crate::sender::stability::Advertised;
 use crate::sender::stuck::Stuck;
@@ -59,10 +61,7 @@ pub(crate) struct Sender {
     awaited: Awaited,
     /// How often any flow was used.
     uses: u64,
-    /// How often the members of any flow have advanced or changed.
-    settlements: u64,
-    /// The flows that refused a batch for lack of room since they were last writable.
-    refused: BTreeSet<FlowId>,
+    refused: Refused,
     /// Deadlines at which a flow may have to send its final stability watermark to its members.
     pub(crate) watermark_timers: Due<FlowId>,
     /// Deadlines at which a flow may have to evict slow members.

@@ -743,7 +743,7 @@ impl Engine {
                 self.advance_barriers(now, node);
             }
         }
-        self.sender.wake_refused_flows(&mut self.cx);
+        self.sender.on_session_advanced(&mut self.cx, node);
         self.calls.wake_refused_answers(&mut self.cx, node);
         Ok(())
     }

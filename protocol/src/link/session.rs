@@ -40,8 +40,6 @@ pub(crate) struct Session {
     /// The numbers of the peer's data frames whose [copies](crate::link::express) were handled, and that are still to come.
     overtaken: BTreeSet<u64>,
     backlog: Option<Box<Backlog>>,
-    /// A stream that was full without an expendable frame, and the sender's count of settlements at that time.
-    pub(crate) full_at: Option<(StreamName, u64)>,
 }
 
 /// The most copies that may be ahead of their originals: those of a [backlog](crate::link::backlog), and a minute of an elector's packets.
@@ -61,7 +59,6 @@ impl Session {
             version_arrived: 0,
             overtaken: BTreeSet::new(),
             backlog: None,
-            full_at: None,
         }
     }
 

@@ -7,6 +7,7 @@ use rolecast_membership::{Audit, Time};
 
 use crate::api::snapshot::StreamState;
 use crate::api::{CallId, FlowId, StreamKind};
+use crate::context::TICK;
 use crate::wire::bundle::{BUNDLE_BYTES_FULL, Entry};
 use crate::wire::{DataHead, FlowKey, encode_head};
 
@@ -88,6 +89,15 @@ pub(crate) struct Stream {
     open: Option<OpenBundle>,
     /// The length of the last bundle, as an estimate for the next one.
     last_bundle_bytes: usize,
+    /// The last search for expendable frames, if it left the stream over its limit.
+    search: Option<Search>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Search {
+    at: Time,
+    /// The last frame that it visited.
+    upto: u64,
 }
 
 #[derive(Debug)]
@@ -206,6 +216,7 @@ impl Stream {
             is_gathering: false,
             open: None,
             last_bundle_bytes: 0,
+            search: None,
         }
     }
 
@@ -510,6 +521,19 @@ impl Stream {
         self.bytes += runs.bytes;
         self.queue = runs.queue;
         dropped
+    }
+
+    /// Records a search for expendable frames. Returns whether the stream is within its limit after that.
+    pub(crate) fn after_search(&mut self, at: Time, bytes_max: usize) -> bool {
+        let upto = self.last_number();
+        self.search = (self.bytes > bytes_max).then_some(Search { at, upto });
+        self.search.is_none()
+    }
+
+    /// Whether a search has failed in this tick on frames that are still queued. Another one would visit them all again.
+    pub(crate) fn was_searched_lately(&self, now: Time) -> bool {
+        self.search
+            .is_some_and(|search| now < search.at + TICK && !self.is_settled_upto(search.upto))
     }
 
     /// All unacknowledged frames, each with whether it was ever handed to a link.

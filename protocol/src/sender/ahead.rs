@@ -68,6 +68,11 @@ impl FlowOut {
             .any(|(holder, _)| cx.links.is_silent(holder.node))
     }
 
+    /// Whether a member is silent, or has been so and is still behind.
+    pub(super) fn has_excuse(&self, cx: &Context) -> bool {
+        !self.excused_bytes.is_empty() || self.has_silent_member(cx)
+    }
+
     /// The bytes in flight that follow the message `acked`.
     fn bytes_after(&self, acked: u64) -> usize {
         let index = self.in_flight.partition_point(|batch| batch.last <= acked);
@@ -89,8 +94,7 @@ impl FlowOut {
     /// Whether the flow may send its next batch although its window is full.
     #[cold]
     pub(super) fn may_run_ahead(&mut self, cx: &Context, window: usize) -> bool {
-        let was_ahead = !self.excused_bytes.is_empty();
-        if self.keeps_last() || !was_ahead && !self.has_silent_member(cx) {
+        if self.keeps_last() || !self.has_excuse(cx) {
             return false;
         }
         let members = self
@@ -117,7 +121,7 @@ impl Sender {
 
     /// Probes the members that flows wait for. A node may die after it has received a whole window.
     pub(crate) fn probe_blockers(&self, cx: &mut Context) {
-        let mut waiting = Vec::from_iter(self.refused.iter().copied());
+        let mut waiting = Vec::from_iter(self.refused.iter());
         for parent in self.parents_of_larges() {
             if self.is_full_of_larges(parent) {
                 waiting.extend(self.larges_of(parent).next());

@@ -249,7 +249,7 @@ impl Sender {
     fn waiting_flow(&self, id: FlowId, larges: &[FlowId]) -> Option<&FlowOut> {
         let flow = self.flows.get(&id)?;
         let mut all = larges.iter().chain([&id]);
-        let waits = all.any(|id| self.refused.contains(id))
+        let waits = all.any(|id| self.refused.contains(*id))
             || flow.awaits_room_for_large() && self.is_full_of_larges(id);
         (waits && flow.slow() == SlowMembers::WaitUnlessStuck).then_some(flow)
     }

@@ -81,7 +81,7 @@ impl Sender {
         // Stop waiting for the final acknowledgements of former members too.
         self.end_leaving_of(cx, id, None);
         self.settle_flow(cx, id);
-        if self.refused.contains(&id) {
+        if self.refused.contains(id) {
             self.on_window_full(now, id);
         }
     }
@@ -256,7 +256,7 @@ impl Sender {
             self.evict(cx, id, node);
         }
         // The caller learns the result at once, so no `Writable` event is due.
-        self.refused.remove(&id);
+        self.refused.remove(id);
         self.settle_flow(cx, id);
         self.has_room(cx, id)
     }

@@ -16,6 +16,7 @@ use crate::flow::LARGE_OPEN_MAX;
 use crate::flow::dissemination;
 use crate::group::patterns::Outlet;
 use crate::link::stream::StreamName;
+use crate::sender::refused::Lack;
 use crate::sender::{FlowOut, Sender};
 use crate::wire::batch::{Batch, Note};
 
@@ -128,7 +129,7 @@ impl Sender {
             return Err(MulticastError::NotKeepLast);
         }
         if full {
-            self.refused.insert(parent);
+            self.refused.insert(parent, Lack::Other);
             self.on_larges_full(now, parent);
             return Err(MulticastError::Full);
         }
@@ -387,7 +388,7 @@ impl Sender {
         let Some(flow) = self.flows.remove(&id) else {
             return;
         };
-        self.refused.remove(&id);
+        self.refused.remove(id);
         let key = cx.own_key(id);
         if cx.group.has_observers() && flow.large.as_ref().is_some_and(|large| !large.ended) {
             let end = Batch::note(Note::End { complete: false });

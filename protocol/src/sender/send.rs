@@ -12,6 +12,7 @@ use crate::flow::dissemination::{self, Audience};
 use crate::group::Holder;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
+use crate::sender::refused::Lack;
 use crate::sender::{LostMember, Sender};
 use crate::wire::batch::{Batch, EncodedBatch, Note};
 use crate::wire::{DataHead, Dep};
@@ -301,15 +302,21 @@ impl Sender {
         if is_within_window {
             flow.excused_bytes.clear();
         }
-        if (has_members || !flow.has_only_stuck_holders())
+        let lack = if (has_members || !flow.has_only_stuck_holders())
             && (is_within_window || flow.may_run_ahead(cx, window))
-            && full
-                .into_iter()
-                .all(|node| self.session_has_room(cx, node, stream))
         {
-            return true;
-        }
-        self.refused.insert(id);
+            let used = flow.used;
+            let mut full = full.into_iter();
+            match full.find(|&node| !self.session_has_room(cx, node, stream)) {
+                Some(node) => Lack::Session { node, stream, used },
+                None => return true,
+            }
+        } else if flow.has_excuse(cx) {
+            Lack::Other
+        } else {
+            Lack::Window
+        };
+        self.refused.insert(id, lack);
         false
     }
 
@@ -344,18 +351,18 @@ impl Sender {
         stream: StreamName,
     ) -> bool {
         let max = cx.limits.session_bytes_max;
-        // Every flow that waits asks this, and a search for expendable frames visits the whole session.
+        let now = cx.links.now;
         let session = cx.links.get(node).and_then(|peer| peer.session.as_ref());
-        if session.is_some_and(|session| session.full_at != Some((stream, self.settlements))) {
-            self.bound_session(cx, node, max);
+        if session.is_none_or(|session| session.stream(stream).bytes() <= max) {
+            return true;
         }
+        if session.is_some_and(|session| session.stream(stream).was_searched_lately(now)) {
+            return false;
+        }
+        self.bound_session(cx, node, max);
         let peer = cx.links.get_mut(node);
         peer.and_then(|peer| peer.session.as_mut())
-            .is_none_or(|session| {
-                let has_room = session.stream(stream).bytes() <= max;
-                session.full_at = (!has_room).then_some((stream, self.settlements));
-                has_room
-            })
+            .is_none_or(|session| session.stream_mut(stream).after_search(now, max))
     }
 
     pub(crate) fn deliver_own(
@@ -572,7 +579,6 @@ impl Sender {
     }
 
     pub(crate) fn settle_flow(&mut self, cx: &mut Context, id: FlowId) {
-        self.settlements += 1;
         if id.is_large() {
             self.settle_large(cx, id);
             return;
@@ -598,26 +604,6 @@ impl Sender {
         if let Some(upto) = flow.and_then(|flow| flow.take_stable()) {
             let upto = Seq(upto);
             cx.event(Event::Stable { flow: id, upto });
-        }
-    }
-
-    /// Emits `Event::Writable` for the flows that refused a batch and have room again.
-    pub(crate) fn wake_refused_flows(&mut self, cx: &mut Context) {
-        for id in self.refused.clone() {
-            self.wake_refused_flow(cx, id);
-        }
-    }
-
-    pub(super) fn wake_refused_flow(&mut self, cx: &mut Context, id: FlowId) {
-        if !self.refused.contains(&id) {
-            return;
-        }
-        // A large payload that has begun may continue while the node drains.
-        if (id.is_large() || !cx.lifecycle.draining) && self.has_room(cx, id) {
-            let flow = self.flows.get_mut(&id).expect("only an open flow has room");
-            self.refused.remove(&id);
-            flow.stop_eviction_timer();
-            cx.event(Event::Writable(id));
         }
     }
 

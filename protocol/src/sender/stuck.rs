@@ -64,7 +64,7 @@ impl Sender {
     /// The flows that have refused a batch or have large payloads, each with those payloads, oldest first.
     pub(super) fn flows_that_may_wait(&self) -> BTreeMap<FlowId, Vec<FlowId>> {
         let refused = self.refused.iter().filter(|id| !id.is_large());
-        let mut flows = BTreeMap::from_iter(refused.map(|&id| (id, Vec::new())));
+        let mut flows = BTreeMap::from_iter(refused.map(|id| (id, Vec::new())));
         for (id, flow) in self.flows.large() {
             // A payload for an internal role is not read by a subscriber, and may wait by design.
             if let Some(large) = &flow.large
@@ -80,7 +80,7 @@ impl Sender {
     fn awaited_by(&self, cx: &Context, id: FlowId, larges: &[FlowId]) -> Option<NodeId> {
         let open = larges.iter().filter(|id| !self.flows[id].is_set_aside());
         let is_full = open.count() >= LARGE_OPEN_MAX;
-        let waits = |id: &FlowId| is_full || self.refused.contains(id);
+        let waits = |id: &FlowId| is_full || self.refused.contains(*id);
         let mut waiting = larges.iter().copied().chain([id]).filter(waits);
         waiting.find_map(|id| self.slowest_member(cx, id))
     }

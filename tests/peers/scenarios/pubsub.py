@@ -28,6 +28,7 @@ class Fanout:
 
 
 SUBSCRIBED_NAMES = "20,000 names, each subscribed"
+BUSY_NAMES = "4,000 names, each subscribed, 1 KiB"
 FANOUTS = {
     "multicast to 4, 64 B": Fanout(),
     "multicast to 4, 1 KiB": Fanout(size=1 << 10),
@@ -35,6 +36,7 @@ FANOUTS = {
     "latency of a multicast to 4, 256 B": Fanout(size=256, pause_us=1000),
     "100,000 names to a pattern": Fanout(subs=1, names=100_000, pattern=1),
     SUBSCRIBED_NAMES: Fanout(subs=1, names=20_000),
+    BUSY_NAMES: Fanout(subs=1, names=4_000, size=1 << 10),
 }
 CONCURRENT_REQUESTS = "requests, 64 in flight"
 REQUESTS = {"requests, 1 in flight": 1, CONCURRENT_REQUESTS: 64}
@@ -103,7 +105,8 @@ def measure_zenoh(lab: Trial) -> Iterator[Figure]:
     make_certificates(lab)
     groups = partial(Group, lab, "load-zenoh", HOST, "", lab.options.has_tls)
     # With TLS, Zenoh 1.10 stalls on this many subscriptions, and on concurrent queries.
-    return measure_common(lab, groups, skipped=(SUBSCRIBED_NAMES, CONCURRENT_REQUESTS))
+    skipped = (SUBSCRIBED_NAMES, BUSY_NAMES, CONCURRENT_REQUESTS)
+    return measure_common(lab, groups, skipped)
 
 
 def measure_nats(lab: Trial) -> Iterator[Figure]:

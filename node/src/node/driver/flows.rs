@@ -1,6 +1,7 @@
 //! From the outboxes of the application into the engine.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use rolecast_membership::{NodeId, RoleName};
@@ -24,8 +25,10 @@ pub(super) struct Flows {
     /// Flows for which the engine has no room, and the successors.
     full: BTreeSet<FlowId>,
     pub(super) successors: Vec<Successor>,
-    /// Flows that take batches again.
-    writable: BTreeSet<FlowId>,
+    /// Flows that take batches again, in the order of their turns.
+    writable: VecDeque<FlowId>,
+    /// The full flow whose slowest holder was recorded last.
+    slowest_noted: Option<FlowId>,
     /// Sequences for which the program follows each holder's acknowledgements.
     followed: Vec<Arc<Sequence>>,
     /// Flows whose members may have to be asked for their acknowledgements in this turn.
@@ -98,7 +101,7 @@ impl Flows {
     }
 
     pub(super) fn writable(&mut self, flow: FlowId) {
-        self.writable.insert(flow);
+        self.writable.push_back(flow);
     }
 
     pub(super) fn settled(&mut self, flow: FlowId, upto: Seq) {
@@ -366,7 +369,7 @@ impl Driver {
     /// Resumes the flows that became writable; returns whether there were any.
     pub(super) fn send_writable(&mut self) -> bool {
         let mut any = false;
-        while let Some(id) = self.flows.writable.pop_first() {
+        while let Some(id) = self.flows.writable.pop_front() {
             any = true;
             if id.is_large() {
                 self.resume_upload(id);
@@ -412,6 +415,7 @@ impl Driver {
                 let sight = || Sight::Refused { flow: id };
                 self.witnessed.saw(&self.engine, sight);
                 self.flows.requeue(id, OutboxEntry { content, cost });
+                self.note_slowest_of(id);
                 self.counters.full.increment(1);
                 return;
             }
@@ -458,11 +462,23 @@ impl Driver {
         flow
     }
 
-    /// Records the slowest holder of each full flow, which may change while the flow is full.
-    pub(super) fn note_slowest(&self) {
-        for id in &self.flows.full {
-            let flow = &self.flows.flows[id];
-            flow.outbox.set_slowest(self.engine.slowest(*id));
+    /// Records the slowest holders of the next few full flows, which may change while a flow is full.
+    pub(super) fn note_slowest(&mut self) {
+        let full = &self.flows.full;
+        if full.is_empty() {
+            return;
+        }
+        let after = (self.flows.slowest_noted).map_or(Bound::Unbounded, Bound::Excluded);
+        let in_turn = full.range((after, Bound::Unbounded)).chain(full);
+        for &id in in_turn.take(full.len().min(SLOWEST_NOTED_MAX)) {
+            self.note_slowest_of(id);
+            self.flows.slowest_noted = Some(id);
+        }
+    }
+
+    fn note_slowest_of(&self, id: FlowId) {
+        if let Some(flow) = self.flows.flows.get(&id) {
+            flow.outbox.set_slowest(self.engine.slowest(id));
         }
     }
 
@@ -628,6 +644,9 @@ impl Driver {
         None
     }
 }
+
+/// For how many full flows one turn of the driver records the slowest holder. This is a guess.
+const SLOWEST_NOTED_MAX: usize = 32;
 
 #[cfg(test)]
 mod tests {

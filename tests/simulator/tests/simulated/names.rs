@@ -465,3 +465,31 @@ fn the_messages_that_wait_to_be_sent_do_not_grow_with_the_roles() {
         assert!((64..=128).contains(&mebibytes), "{mebibytes} MiB wait");
     });
 }
+
+#[test]
+fn roles_that_fill_a_session_take_turns() {
+    const ROLES: usize = 40;
+    Check::new().seeds(0..2).run(|sim| async move {
+        sim.fix_latency(secs(1) / 100);
+        let limits = Limits {
+            session_bytes_max: 256 << 10,
+            ..Limits::default()
+        };
+        let sender = sim.builder().limits(limits).start().await.unwrap();
+        let receiver = sim.builder().start().await.unwrap();
+        sim.meet([&sender, &receiver]).await;
+        let mut users = receiver.subscribe("user:*").await.unwrap();
+        users.announced().await.unwrap();
+        for number in 0..ROLES {
+            let user = sender.channel(format!("user:{number}"));
+            let payload = rolecast::Bytes::from(vec![u8::try_from(number).unwrap(); 30_000]);
+            tokio::spawn(async move { while user.publish(payload.clone()).await.is_ok() {} });
+        }
+        let mut counts = [0; ROLES];
+        for _ in 0..ROLES * 40 {
+            let message = users.next().await.unwrap().unwrap();
+            counts[usize::from(message.payload()[0])] += 1;
+        }
+        assert!(counts.iter().all(|&count| count >= 20), "{counts:?}");
+    });
+}
