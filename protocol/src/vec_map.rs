@@ -75,7 +75,14 @@ impl<K: Ord, V> VecMap<K, V> {
         entries.map(|(key, value)| (&*key, value))
     }
 
+    #[inline]
     fn find(&self, key: &K) -> Result<usize, usize> {
+        // The only entry is usually the one that is sought, and equality is cheaper than order.
+        if let [(only, _)] = &self.0[..]
+            && only == key
+        {
+            return Ok(0);
+        }
         self.0.binary_search_by(|(other, _)| other.cmp(key))
     }
 }

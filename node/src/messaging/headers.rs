@@ -83,9 +83,13 @@ impl Draft {
 
     #[inline]
     pub(crate) fn get(&self) -> Result<&Headers, HeaderError> {
-        self.headers
-            .as_ref()
-            .map_err(|error| HeaderError::clone(error))
+        self.as_result().map_err(HeaderError::clone)
+    }
+
+    /// As [`Draft::get`], without copying the error.
+    #[inline]
+    pub(crate) fn as_result(&self) -> Result<&Headers, &HeaderError> {
+        self.headers.as_ref().map_err(|error| &**error)
     }
 }
 

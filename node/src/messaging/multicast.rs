@@ -33,7 +33,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_protocol::{Headers, Payload, Seq, SlowMembers};
+use rolecast_protocol::{HeaderError, Headers, Payload, Seq, SlowMembers};
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
@@ -179,16 +179,14 @@ impl<'a> Multicast<'a> {
 
     #[inline]
     fn checked_headers(&self) -> Result<&Headers, NotSent> {
-        Ok(self.headers.get()?)
+        self.headers.as_result().map_err(refused_header)
     }
 
     /// The room that the message takes until the engine has taken it.
     #[inline]
     fn room_bytes(&self) -> usize {
-        let headers = self
-            .headers
-            .get()
-            .map_or(0, |headers| headers.encoded().len());
+        let headers = self.headers.as_result();
+        let headers = headers.map_or(0, |headers| headers.encoded().len());
         self.payload.as_ref().map_or(0, Bytes::len) + self.key.len() + headers
     }
 }
@@ -509,7 +507,7 @@ fn try_reserve_first<'a>(
     bytes: usize,
 ) -> Option<SemaphorePermit<'a>> {
     let takes_messages = outbox.is_open() || opening::may_defer_at_once(shared, outbox);
-    if !takes_messages || check_holders(shared, outbox).is_err() {
+    if !takes_messages || holders_if_too_few(shared, outbox).is_some() {
         return None;
     }
     outbox.try_reserve(bytes)
@@ -577,23 +575,36 @@ pub(crate) fn awaits_start(shared: &Shared, outbox: &Outbox) -> bool {
 
 #[inline]
 pub(crate) fn check_holders(shared: &Shared, outbox: &Outbox) -> Result<(), NotSent> {
-    let wanted = usize::from(outbox.mode.k_safe);
-    let holders = if awaits_start(shared, outbox) {
-        Some(0)
-    } else {
-        outbox.role.holders()
-    };
-    match holders {
-        Some(0) => Err(NotSent::NoHolder {
-            role: outbox.role.name.to_string(),
-        }),
-        Some(holders) if holders < wanted => Err(NotSent::TooFewHolders {
-            role: outbox.role.name.to_string(),
-            holders,
-            wanted,
-        }),
-        _ => Ok(()),
+    holders_if_too_few(shared, outbox)
+        .map_or(Ok(()), |holders| Err(too_few_holders(outbox, holders)))
+}
+
+/// The number of holders, if it is known to be too small for a multicast.
+#[inline]
+fn holders_if_too_few(shared: &Shared, outbox: &Outbox) -> Option<usize> {
+    if awaits_start(shared, outbox) {
+        return Some(0);
     }
+    let wanted = usize::from(outbox.mode.k_safe.max(1));
+    outbox.role.holders().filter(|holders| *holders < wanted)
+}
+
+#[cold]
+fn too_few_holders(outbox: &Outbox, holders: usize) -> NotSent {
+    let role = outbox.role.name.to_string();
+    if holders == 0 {
+        return NotSent::NoHolder { role };
+    }
+    NotSent::TooFewHolders {
+        role,
+        holders,
+        wanted: usize::from(outbox.mode.k_safe),
+    }
+}
+
+#[cold]
+fn refused_header(error: &HeaderError) -> NotSent {
+    error.clone().into()
 }
 
 /// Checks that a key is not too long.

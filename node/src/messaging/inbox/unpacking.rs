@@ -48,7 +48,7 @@ impl CurrentBatch {
         self.source.role_of(Some(Seq(self.next.0 - 1)))
     }
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Message> {
         let BatchMessage { mut payload, call } = self.messages.next()?;
         let seq = self.next;
@@ -78,20 +78,25 @@ impl Inbox {
     }
 
     /// The next message of the batch that is being unpacked.
-    #[inline]
+    #[inline(always)]
     pub(super) fn next_of_batch(&mut self) -> Option<Message> {
         let current = self.current.as_mut()?;
         let message = current.next();
         if current.messages.len() == 0 {
-            let ticket = current.ticket;
-            if current.source.roles.is_some() {
-                self.matched = Some(current.last_role().clone());
-            }
-            self.current = None;
-            self.acknowledge(ticket);
+            self.end_batch();
         }
         self.note_taken();
         message
+    }
+
+    #[inline(never)]
+    fn end_batch(&mut self) {
+        if let Some(current) = self.current.take() {
+            if current.source.roles.is_some() {
+                self.matched = Some(current.last_role().clone());
+            }
+            self.acknowledge(current.ticket);
+        }
     }
 
     /// The next message of the totally ordered batch that is being unpacked.

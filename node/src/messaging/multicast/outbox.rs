@@ -195,7 +195,7 @@ impl Outbox {
     }
 
     /// Reserves room for a payload, without waiting.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn try_reserve(&self, payload_bytes: usize) -> Option<SemaphorePermit<'_>> {
         self.room.try_acquire_many(self.cost(payload_bytes)).ok()
     }
@@ -226,7 +226,7 @@ impl Outbox {
     }
 
     /// As [`push`](Self::push), for a caller that makes the receipt where it is needed. Copying one from result to result slows small messages down.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn append(
         self: &Arc<Self>,
         shared: &Shared,
@@ -242,14 +242,7 @@ impl Outbox {
             return Err(why.clone());
         }
         if payload.len() >= SINGLE_BYTES_MIN {
-            buffered.seal();
-            let batch =
-                Batch::single(payload.clone(), None).keyed(key.cloned().unwrap_or_default());
-            let content = Content::Batch(batch.with_headers(headers.clone()));
-            buffered.entries.push_back(OutboxEntry {
-                content,
-                cost: room.num_permits(),
-            });
+            buffered.push_single(payload, key, headers, room.num_permits());
         } else {
             match key {
                 Some(key) => buffered.builder.push_keyed(payload, key.clone()),
@@ -548,7 +541,23 @@ impl Buffered {
         }
     }
 
+    /// Appends a message as a batch of its own, without copying its payload.
+    #[inline(never)]
+    fn push_single(
+        &mut self,
+        payload: &Bytes,
+        key: Option<&Bytes>,
+        headers: &Headers,
+        cost: usize,
+    ) {
+        self.seal();
+        let batch = Batch::single(payload.clone(), None).keyed(key.cloned().unwrap_or_default());
+        let content = Content::Batch(batch.with_headers(headers.clone()));
+        self.entries.push_back(OutboxEntry { content, cost });
+    }
+
     /// Closes the batch that is being built.
+    #[inline(never)]
     fn seal(&mut self) {
         if let Some(entry) = self.take_batch() {
             self.entries.push_back(entry);
