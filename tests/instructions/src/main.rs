@@ -248,6 +248,11 @@ fn count(function: &str, arguments: [&str; 2]) -> Result<u64, String> {
 fn run_valgrind(tool: &[&str], arguments: &[&str], label: &str) -> Result<u64, String> {
     let exe = std::env::current_exe().map_err(|error| error.to_string())?;
     let output = Command::new("valgrind")
+        // Valgrind counts `rep movsb` once for each byte, so a longer copy would seem to cost more than two short ones.
+        .env(
+            "GLIBC_TUNABLES",
+            "glibc.cpu.x86_rep_movsb_threshold=0x7fffffff",
+        )
         .args(tool)
         .arg(exe)
         .args(arguments)
