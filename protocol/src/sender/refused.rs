@@ -16,7 +16,7 @@ use crate::sender::Sender;
 #[derive(Debug, Default)]
 pub(super) struct Refused {
     flows: BTreeMap<FlowId, Lack>,
-    /// The same flows, in the order in which they are woken.
+    /// The refused flows, in the order in which they are woken.
     by_lack: BTreeSet<(Lack, FlowId)>,
 }
 

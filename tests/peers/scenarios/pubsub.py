@@ -104,7 +104,8 @@ def measure_rolecast(lab: Trial, program: str) -> Iterator[Figure]:
 def measure_zenoh(lab: Trial) -> Iterator[Figure]:
     make_certificates(lab)
     groups = partial(Group, lab, "load-zenoh", HOST, "", lab.options.has_tls)
-    # With TLS, Zenoh 1.10 stalls on this many subscriptions, and on concurrent queries.
+    # With TLS, Zenoh 1.10 stalls on 20,000 subscriptions, and on concurrent queries.
+    # The row with 4,000 subscriptions has not been tried with it.
     skipped = (SUBSCRIBED_NAMES, BUSY_NAMES, CONCURRENT_REQUESTS)
     return measure_common(lab, groups, skipped)
 
